@@ -134,7 +134,8 @@ impl Put {
                 (summary?, None)
             }
             (None, stdin_bytes) => {
-                let remote = put::RemotePut { control: &node.control()?, interrupt: &interrupt };
+                let previous = self.name.as_ref().and_then(|name| node.resolve(name).ok());
+                let remote = put::RemotePut { control: &node.control()?, interrupt: &interrupt, previous };
                 let (summary, sent) = match stdin_bytes {
                     Some(size_bytes) => remote.put_stdin(size_bytes, &mut progress)?,
                     None => remote.put(&self.path, options, &mut progress)?,

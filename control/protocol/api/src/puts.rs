@@ -27,9 +27,9 @@ pub struct PutView {
     pub lacks_entries: Vec<u32>,
     /// The bytes that have arrived of unfinished uploads, by blob id.
     pub received: BTreeMap<String, u64>,
-    /// Whether an upload can leave out `zeros`. Since 0.17.0.
+    /// Whether an upload can have `omitted` bytes. Since 0.17.0.
     #[serde(default)]
-    pub takes_zeros: bool,
+    pub takes_omissions: bool,
 }
 
 impl PutView {

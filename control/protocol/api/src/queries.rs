@@ -143,9 +143,12 @@ pub struct PositionQuery {
     /// The position at which the upload continues.
     #[serde(default, skip_serializing_if = "is_default")]
     pub offset: u64,
-    /// The number of zeros at that position, which the body follows. It needs a node that `takes_zeros`.
+    /// The number of bytes between that position and the body. It needs a node that `takes_omissions`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub zeros: u64,
+    pub omitted: u64,
+    /// A blob that has the omitted bytes at the same position, and that the caller may read. Without it they are zeros.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub base: Option<String>,
 }
 
 /// The kind of a search for sources.

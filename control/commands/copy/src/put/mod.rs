@@ -3,6 +3,7 @@
 
 mod batch;
 mod remote;
+mod segments;
 mod stdin;
 mod walk;
 

@@ -1,6 +1,7 @@
 //! Puts a file or a directory into a node on another host. This process computes the id, and uploads what the node
 //! reports as lacking until it has everything.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use anyhow::{Context as _, bail};
-use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES, PositionQuery, PutRequest, PutView, routes};
+use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES, PutRequest, PutView, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
@@ -20,10 +21,11 @@ use velo_files::Version;
 use velo_files::cores::{Buffers, parallel_map, parallel_map_ordered};
 use velo_files::extents::data_ranges;
 use velo_object::{
-    BlobId, ObjectId, ObjectKind, PACKED_FILE_BYTES, PackBuilder, PackStep, SizedBlob, Tree, TreeBuilder,
-    path_order,
+    BlobId, ObjectId, ObjectKind, Outboard, PACKED_FILE_BYTES, PackBuilder, PackStep, SizedBlob, Tree,
+    TreeBuilder, path_order,
 };
 
+use super::segments::{Previous, Segment, segments};
 use super::walk::{Kind, Root, Stamp, WalkEntry};
 use super::{Options, Summary, add_entry, batch, check_single_file, is_timestamp_bytecode};
 use crate::get::threads;
@@ -32,12 +34,12 @@ use crate::retry::Retry;
 /// An uploaded pack ends after this many bytes. Each file also counts with its entry in the index.
 const PACK_BYTES: u64 = 4 << 20;
 const INDEX_ENTRY_BYTES: u64 = 36;
-/// A shorter hole is sent, because skipping it takes another request.
-const MIN_HOLE_BYTES: u64 = 1 << 20;
 /// The number of uploads in a row that may leave the node lacking as much as before.
 const MAX_FUTILE_ROUNDS: usize = 3;
 
 type Step<'a> = &'a (dyn Fn(u64) -> bool + Sync);
+/// The hashes of the pieces of each large file.
+type Outboards = HashMap<BlobId, Outboard>;
 
 /// The files that were uploaded, without the table of a tree.
 #[derive(Debug, Clone, Copy, Default, serde::Serialize)]
@@ -110,9 +112,11 @@ fn is_small(entry: &WalkEntry) -> bool {
 }
 
 /// Returns the id of a file, or `None` if it has changed meanwhile.
-fn hash(file: &File, step: Step<'_>) -> anyhow::Result<Option<SizedBlob>> {
+fn hash(file: &File, outboards: &mut Outboards, step: Step<'_>) -> anyhow::Result<Option<SizedBlob>> {
     let before = Stamp::of(&rustix::fs::fstat(file)?);
-    let content = Version::open_and_hash(file.try_clone()?, threads(), step)?.sized_blob();
+    let version = Version::open_and_hash(file.try_clone()?, threads(), step)?;
+    let content = version.sized_blob();
+    outboards.extend(version.outboard().map(|outboard| (content.blob, outboard.clone())));
     Ok(Stamp::of(&rustix::fs::fstat(file)?).has_size_and_mtime_of(&before).then_some(content))
 }
 
@@ -120,6 +124,7 @@ fn build_tree(
     root: &Root,
     entries: &[WalkEntry],
     mtimes: bool,
+    outboards: &mut Outboards,
     step: Step<'_>,
 ) -> anyhow::Result<(Tree<Vec<u8>>, Summary)> {
     let (mut builder, mut packs, mut ids) = (TreeBuilder::new(), PackBuilder::new(), PackIds::default());
@@ -146,7 +151,7 @@ fn build_tree(
             }
             None if entry.kind == Kind::Directory => None,
             None => {
-                let content = hash(&root.open_file(entry)?.0.into(), step)
+                let content = hash(&root.open_file(entry)?.0.into(), outboards, step)
                     .with_context(|| root.display_path(&entry.path))?;
                 Some(
                     content
@@ -163,23 +168,6 @@ fn build_tree(
     summary.id.blob = tree.id();
     summary.needs_mtimes = !mtimes && entries.iter().any(|entry| is_timestamp_bytecode(root, entry));
     Ok((tree, summary))
-}
-
-/// Returns the bodies that upload the `rest` of a file with these `data` extents. Zeros are between them, and the last
-/// one ends the file.
-fn bodies(data: &[Range<u64>], rest: Range<u64>) -> Vec<Range<u64>> {
-    let (mut bodies, mut body) = (Vec::new(), rest.start..rest.start);
-    let extents = data.iter().filter(|extent| extent.end > rest.start).cloned();
-    for extent in extents.chain(std::iter::once(rest.end..rest.end)) {
-        if extent.start >= body.end + MIN_HOLE_BYTES {
-            bodies.extend((!body.is_empty()).then_some(body));
-            body = extent;
-        } else {
-            body.end = extent.end;
-        }
-    }
-    bodies.push(body);
-    bodies
 }
 
 /// Divides what the node lacks into requests.
@@ -216,6 +204,8 @@ pub struct RemotePut<'a> {
     pub control: &'a Control,
     /// The flag that ends the command.
     pub interrupt: &'a Interrupt,
+    /// The present version of the name. The pieces that its files have at the same paths and offsets are not sent.
+    pub previous: Option<ObjectId>,
 }
 
 impl RemotePut<'_> {
@@ -240,8 +230,10 @@ impl RemotePut<'_> {
         let entries = root.walk(self.interrupt)?;
         progress.phase("hashing");
         progress.total(entries.iter().map(|entry| entry.size_bytes).sum());
-        let (tree, summary) = progress
-            .run_with_progress(self.interrupt, |step| build_tree(&root, &entries, options.mtimes, step))??;
+        let mut outboards = Outboards::new();
+        let (tree, summary) = progress.run_with_progress(self.interrupt, |step| {
+            build_tree(&root, &entries, options.mtimes, &mut outboards, step)
+        })??;
         let root_blob = SizedBlob { blob: tree.id(), size_bytes: tree.as_bytes().len() as u64 };
         if root_blob.size_bytes > MAX_PUT_TABLE_BYTES {
             return Err(Failure::usage(format!(
@@ -253,6 +245,7 @@ impl RemotePut<'_> {
             &Source::Directory { root: &root, entries: &entries, tree: &tree },
             summary.id,
             root_blob,
+            outboards,
             progress,
         )?;
         Ok((summary, sent))
@@ -273,11 +266,13 @@ impl RemotePut<'_> {
     fn put_file(&self, file: File, progress: &mut Progress) -> anyhow::Result<(Summary, Sent)> {
         progress.phase("hashing");
         progress.total(file.metadata()?.len());
-        let content = progress.run_with_progress(self.interrupt, |step| hash(&file, step))??;
+        let mut outboards = Outboards::new();
+        let content =
+            progress.run_with_progress(self.interrupt, |step| hash(&file, &mut outboards, step))??;
         let content =
             content.context("it changed while it was read: put it again when no program is writing to it")?;
         let id = ObjectId { kind: ObjectKind::Blob, blob: content.blob };
-        let sent = self.complete(&Source::File(&file), id, content, progress)?;
+        let sent = self.complete(&Source::File(&file), id, content, outboards, progress)?;
         Ok((Summary { files: 1, bytes: content.size_bytes, ..Summary::of(id) }, sent))
     }
 
@@ -287,8 +282,10 @@ impl RemotePut<'_> {
         source: &Source<'_>,
         id: ObjectId,
         root: SizedBlob,
+        outboards: Outboards,
         progress: &mut Progress,
     ) -> anyhow::Result<Sent> {
+        let mut previous = Previous::new(self.control.client(), self.interrupt, self.previous, outboards);
         let (mut retry, mut futile_rounds) = (Retry::new(self.interrupt, SOURCE_TIMEOUT), 0);
         let (mut least_lacking, sent) = ((true, u64::MAX), [AtomicU64::new(0), AtomicU64::new(0)]);
         loop {
@@ -328,46 +325,58 @@ impl RemotePut<'_> {
             progress.total(lacking.1);
             let is_table = view.lacks_root && id.kind == ObjectKind::Tree;
             let result = progress.run_with_progress(self.interrupt, |step| {
-                let step = |bytes| {
+                let step_sent = |bytes| {
                     sent[1].fetch_add(if is_table { 0 } else { bytes }, Relaxed);
                     step(bytes)
                 };
                 let job = |_: &mut [u8], index: u64| {
                     let upload = &uploads[index as usize];
-                    self.upload(source, (id, root), upload, view.takes_zeros, &step)?;
+                    self.upload(
+                        source,
+                        (id, root),
+                        upload,
+                        view.takes_omissions.then_some(&previous),
+                        [&step_sent, step],
+                    )?;
                     anyhow::Ok(sent[0].fetch_add(if is_table { 0 } else { size(upload).0 }, Relaxed))
                 };
                 parallel_map(uploads.len() as u64, MAX_CONNECTIONS, &Buffers::default(), &job)
             })?;
+            let is_repeated = previous.end_round();
             match result {
                 Ok(_) => futile_rounds += 1,
+                Err(_) if is_repeated => self.interrupt.check()?,
                 Err(error) => retry.after(error)?,
             }
         }
     }
 
+    /// Sends one upload. Without `previous`, the node needs every byte. The steps count sent and omitted bytes.
     fn upload(
         &self,
         source: &Source<'_>,
         (id, root): (ObjectId, SizedBlob),
         upload: &Upload<'_>,
-        takes_zeros: bool,
-        step: Step<'_>,
+        previous: Option<&Previous<'_>>,
+        [step, step_omitted]: [Step<'_>; 2],
     ) -> anyhow::Result<()> {
-        let send = |SizedBlob { blob, size_bytes }, offset: u64, bytes: Range<u64>, body: &mut dyn Read| {
-            let position = PositionQuery { size: size_bytes, offset, zeros: bytes.start - offset };
-            let request = routes::UploadBlob::request(id, blob, &position);
-            anyhow::Ok(self.control.client().upload(request, bytes.end.saturating_sub(bytes.start), body)?)
+        let send = |content: SizedBlob, segment: &Segment, body: &mut dyn Read| {
+            let request =
+                routes::UploadBlob::request(id, content.blob, &segment.position(content.size_bytes));
+            anyhow::Ok(self.control.client().upload(request, segment.body.end - segment.body.start, body)?)
         };
         let send_rest = |content: SizedBlob, rest: Range<u64>, file: &File| {
-            let data = if takes_zeros { data_ranges(file, rest.end)? } else { vec![rest.clone()] };
-            let mut offset = rest.start;
-            for range in bodies(&data, rest) {
-                step(range.start - offset);
-                send(content, offset, range.clone(), &mut Body { file, range: range.clone(), step })?;
-                offset = range.end;
-            }
-            anyhow::Ok(())
+            let path = if let Upload::Large(entry, ..) = upload { Some(&entry.path[..]) } else { None };
+            let segments = match previous {
+                Some(previous) => {
+                    segments(&data_ranges(file, rest.end)?, previous.shared_with(path, content.blob), rest)
+                }
+                None => vec![Segment::of(rest)],
+            };
+            segments.iter().try_for_each(|segment| {
+                step_omitted(segment.body.start - segment.offset);
+                send(content, segment, &mut Body { file, range: segment.body.clone(), step })
+            })
         };
         let send_file = |content: SizedBlob, offset: u64, file: &File| {
             let (before, range) =
@@ -384,8 +393,7 @@ impl RemotePut<'_> {
             (Source::File(_), _) => bail!("the server asks for a part of a single file"),
             (Source::Directory { tree, .. }, Upload::Root(offset)) => send(
                 root,
-                *offset,
-                *offset..root.size_bytes,
+                &Segment::of(root.size_bytes.min(*offset)..root.size_bytes),
                 &mut tree.as_bytes().get(*offset as usize..).unwrap_or_default(),
             ),
             (Source::Directory { root, .. }, Upload::Large(entry, blob, offset)) => {
@@ -431,14 +439,5 @@ mod tests {
         file.set_len(3).unwrap();
         let read = |range| Body { file: &file, range, step: &|_| true }.read_to_end(&mut Vec::new()).ok();
         assert_eq!((read(1..3), read(1..4)), (Some(2), None));
-    }
-
-    #[test]
-    fn long_holes_are_left_out() {
-        const MIB: u64 = 1 << 20;
-        let data = [2 * MIB..3 * MIB, 3 * MIB + 4096..4 * MIB, 8 * MIB..9 * MIB];
-        assert_eq!(bodies(&data, 0..16 * MIB), [2 * MIB..4 * MIB, 8 * MIB..9 * MIB, 16 * MIB..16 * MIB]);
-        assert_eq!(bodies(&data, 3 * MIB..9 * MIB + 1), [3 * MIB..4 * MIB, 8 * MIB..9 * MIB + 1]);
-        assert_eq!(bodies(&[], 0..0).len(), 1);
     }
 }

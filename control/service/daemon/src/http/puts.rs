@@ -1,9 +1,13 @@
 //! Handlers for the puts of remote clients.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use axum::Json;
-use velo_api::{PositionQuery, PutView, routes};
+use axum::body::Body;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use velo_api::{PositionQuery, PutView, Right, routes};
+use velo_http_server::content::chunks;
 use velo_object::{ObjectId, ObjectKind, SizedBlob};
 
 use super::handler::{Input, JsonResult};
@@ -23,23 +27,40 @@ pub(super) async fn advance(
     if view.is_complete() {
         app.services.leaving.after_write().await.map_err(super::leaving::not_handed_over)?;
     }
-    Ok(Json(PutView { takes_zeros: true, ..view }))
+    Ok(Json(PutView { takes_omissions: true, ..view }))
 }
 
 pub(super) async fn receive(
     app: App,
-    Input { path: (root, blob), query: PositionQuery { size, offset, zeros }, body, .. }: Input<
+    Input { path: (root, blob), query: PositionQuery { size, offset, omitted, base }, body, .. }: Input<
         routes::UploadBlob,
     >,
 ) -> JsonResult<()> {
-    if offset.saturating_add(zeros) > size {
+    if offset.saturating_add(omitted) > size {
         return Err(ApiError::invalid("the offset is beyond the end of the file"));
     }
     let content = SizedBlob { blob: parse_id(&blob)?.blob, size_bytes: size };
+    let omitted = offset..offset + omitted;
+    let (zeros, body) = match base {
+        Some(base) => (offset..offset, prepend(&app, parse_id(&base)?, omitted, body).await?),
+        None => (omitted, body),
+    };
     Arc::clone(&app.puts)
-        .receive(app.caller.clone(), parse_id(&root)?, (content, offset..offset + zeros), body)
+        .receive(app.caller.clone(), parse_id(&root)?, (content, zeros), body)
         .await
         .map(Json)
+}
+
+/// Puts a range of a blob before a body.
+async fn prepend(app: &App, base: ObjectId, range: Range<u64>, body: Body) -> Result<Body, ApiError> {
+    app.entitlements.require(&app.caller, base, Right::Read).await?;
+    let opened = app.content.open_range(base, None, range.clone()).await?;
+    if range.end > opened.size {
+        return Err(ApiError::invalid(format!("{base} ends before the omitted bytes: send them")));
+    }
+    Ok(Body::from_stream(
+        chunks(opened, range, None).chain(body.into_data_stream().map_err(std::io::Error::other)),
+    ))
 }
 
 pub(super) async fn receive_pack(
