@@ -124,6 +124,11 @@ impl Link {
         self.state.lock().concurrency.target().min(max_connections)
     }
 
+    /// Returns the median rate of the latest requests, in bytes per second.
+    pub(super) fn typical_rate(&self) -> Option<f64> {
+        self.state.lock().typical_rate()
+    }
+
     /// Waits for a free connection, in the order of the calls. `max_connections` is at least 1.
     pub(super) async fn connect(self: &Arc<Self>, max_connections: usize) -> Connection {
         self.update(|state, _| state.max_connections = max_connections);

@@ -16,6 +16,8 @@ use super::{Chunks, Location, Remote, RemoteError, VersionCheck};
 
 /// Interval at which a request is compared with the others.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The least time of a range beside other files. The last files can end that much later.
+const SHARED_RANGE_TIME: Duration = Duration::from_millis(400);
 /// Maximum number of times that a slow range is repeated. After that, the file is the likely cause.
 const MAX_REPLACEMENTS: u32 = 2;
 
@@ -43,9 +45,20 @@ impl Ranges {
             return 1;
         }
         let connections = self.link.connections(self.remote.limit.max_connections());
-        let files =
-            self.link.files.load(Ordering::Relaxed) + usize::from(self.running.load(Ordering::Relaxed) == 0);
-        (connections + connections / 4).div_ceil(files.max(1))
+        (connections + connections / 4).div_ceil(self.files())
+    }
+
+    /// Returns the least useful length of a range. Short ranges only keep all connections busy until the end of a file,
+    /// which other files do without further requests.
+    pub fn min_bytes(&self) -> u64 {
+        let rate = self.link.typical_rate().filter(|_| self.files() > 1);
+        rate.map_or(0, |rate| (rate * SHARED_RANGE_TIME.as_secs_f64()) as u64)
+    }
+
+    /// Returns the number of files that share the connections, including this one.
+    fn files(&self) -> usize {
+        let is_uncounted = self.running.load(Ordering::Relaxed) == 0;
+        (self.link.files.load(Ordering::Relaxed) + usize::from(is_uncounted)).max(1)
     }
 
     /// Whether every range counts against the hub's rate limit.

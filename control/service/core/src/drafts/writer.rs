@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
@@ -20,13 +20,41 @@ const RESERVED_PIECES: u64 = 16;
 
 type Buffer = Arc<Mutex<Vec<u8>>>;
 
+/// Empty buffers for pieces, because a new one costs a page fault for each page. Downloads that overlap share them, and
+/// the last one frees them.
+struct Spares(Arc<Mutex<Vec<Vec<u8>>>>);
+
+impl Default for Spares {
+    fn default() -> Self {
+        static SHARED: Mutex<Weak<Mutex<Vec<Vec<u8>>>>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock();
+        let spares = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&spares);
+        Self(spares)
+    }
+}
+
+impl Spares {
+    const MAX_COUNT: usize = 64;
+
+    fn take(&self) -> Vec<u8> {
+        self.0.lock().pop().unwrap_or_else(|| Vec::with_capacity(PIECE_BYTES as usize))
+    }
+
+    fn put(&self, buffer: Vec<u8>) {
+        let mut spares = self.0.lock();
+        if spares.len() < Self::MAX_COUNT {
+            spares.push(buffer);
+        }
+    }
+}
+
 /// The bytes of one download that have arrived: its draft, and the pieces that are not complete yet.
 #[derive(Default)]
 pub struct Arrivals {
     draft: Mutex<Option<Arc<Draft>>>,
     incomplete: Mutex<HashMap<u64, Buffer>>,
-    /// A new buffer would cost a page fault for each page.
-    spares: Mutex<Vec<Vec<u8>>>,
+    spares: Spares,
     changed: watch::Sender<()>,
 }
 
@@ -39,7 +67,6 @@ impl Arrivals {
     /// Offers a draft to readers, or withdraws it so that it can close.
     pub fn set_draft(&self, draft: Option<Arc<Draft>>) {
         *self.draft.lock() = draft;
-        self.spares.lock().clear();
         self.notify();
     }
 
@@ -84,8 +111,7 @@ impl<'a> Filler<'a> {
     fn fill(&self, chunk: &mut &[u8]) -> bool {
         let mut buffer = self.buffer.lock();
         if buffer.capacity() == 0 {
-            *buffer =
-                self.arrivals.spares.lock().pop().unwrap_or_else(|| Vec::with_capacity(PIECE_BYTES as usize));
+            *buffer = self.arrivals.spares.take();
         }
         let (head, rest) = chunk.split_at(chunk.len().min(PIECE_BYTES as usize - buffer.len()));
         buffer.extend_from_slice(head);
@@ -101,7 +127,7 @@ impl<'a> Filler<'a> {
         let bytes = std::mem::take(&mut *self.buffer.lock());
         let mut bytes = draft.write_piece(self.index, bytes).await?;
         bytes.clear();
-        self.arrivals.spares.lock().push(bytes);
+        self.arrivals.spares.put(bytes);
         self.arrivals.notify();
         Ok(())
     }

@@ -52,6 +52,8 @@ impl Runs {
         let window = if self.is_mirrored() { MIRROR_WINDOW } else { self.ranges.window() };
         let [min_pieces, max_pieces] =
             if self.is_mirrored() || self.ranges.is_rate_limited() { METERED_RUN_PIECES } else { RUN_PIECES };
+        let min_pieces =
+            (self.ranges.min_bytes() / PIECE_BYTES).clamp(min_pieces.into(), max_pieces.into()) as u16;
         let runs = (window + urgent.min(URGENT_RUNS)).saturating_sub(self.running.len());
         let [runs, window] = [runs, window].map(|count| u16::try_from(count).unwrap_or(u16::MAX));
         Capacity { runs, window, min_pieces, max_pieces }
