@@ -62,8 +62,8 @@ pub struct Board<S = Signed> {
     leases: RangeMap<u64, Lease>,
     /// The pieces that are known or leased.
     taken: PieceRanges,
-    /// The runs of lost pieces, with the time at which each was last being downloaded.
-    repairs: VecDeque<(Instant, Range<u64>)>,
+    /// The runs of lost pieces, with the time at which each was last being downloaded, and the node that did so.
+    repairs: VecDeque<(Instant, NodeId, Range<u64>)>,
     members: BTreeMap<NodeId, Member>,
     /// The pieces that were completed within [`PIECE_TIME`], by report, and their sum.
     completed: VecDeque<(Instant, usize)>,
@@ -180,12 +180,12 @@ impl<S: Clone> Board<S> {
             self.members.remove(&node);
             self.verifier.take_if(|verifier| *verifier == node);
         }
-        for (at, run) in &mut self.repairs {
+        for (at, _, run) in &mut self.repairs {
             if self.leases.overlaps(run) {
                 *at = now;
             }
         }
-        self.repairs.retain(|(at, _)| now.duration_since(*at) < REPAIR_GRACE);
+        self.repairs.retain(|(at, ..)| now.duration_since(*at) < REPAIR_GRACE);
     }
 
     /// Makes a participant's leases match the runs that it reports.
@@ -234,13 +234,15 @@ impl<S: Clone> Board<S> {
         let head = |gap: Range<u64>| gap.start..gap.end.min(gap.start + length);
         let mut granted = Vec::new();
         for lost in &report.lost {
-            let mut blocked: PieceRanges = self.repairs.iter().map(|(_, run)| run.clone()).collect();
+            // A small store drops pieces at once, and its node need not wait for its own to spread.
+            let spreading = self.repairs.iter().filter(|(_, reader, _)| *reader != node);
+            let mut blocked: PieceRanges = spreading.map(|(.., run)| run.clone()).collect();
             blocked.extend(self.leases.overlapping(lost).map(|(run, _)| run.clone()));
             while granted.len() < runs
                 && let Some(run) = blocked.gaps(lost).next().map(head)
             {
                 blocked.insert(run.clone());
-                self.repairs.push_back((now, run.clone()));
+                self.repairs.push_back((now, node, run.clone()));
                 self.lease(now, node, run.clone());
                 granted.push(run);
             }
