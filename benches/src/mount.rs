@@ -203,17 +203,16 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     );
     report.info("the same: median", median(first), "ms");
     let (own, plain) = (median(cold), median(get_times));
-    let thresholds = Thresholds::new(1.0 / 1.1, 1.0);
     let name = format!("{name} of another node, mounted: read everything");
-    report.ratio(&name, (own, "s"), format!("velo get {plain:.2} s"), plain / own, thresholds);
+    report.ratio(&name, (own, "s"), format!("velo get {plain:.2} s"), plain / own, Thresholds::NONE);
     let get_and_read = median(get_and_read_times);
     let against = format!("velo get and the same reads {get_and_read:.2} s");
-    report.ratio("the same", (own, "s"), against, get_and_read / own, Thresholds::NONE);
+    report.ratio("the same", (own, "s"), against, get_and_read / own, Thresholds::new(0.9, 1.2));
     if !other.is_empty() {
         let (seconds, until_first): (Vec<f64>, Vec<f64>) = other.into_iter().unzip();
         let other = median(seconds);
         let against = format!("rclone mount of the same files behind nginx {other:.2} s");
-        report.ratio("the same", (own, "s"), against, other / own, Thresholds::new(1.0, 1.5));
+        report.ratio("the same", (own, "s"), against, other / own, Thresholds::new(1.2, 2.0));
         report.info("the same: first byte with rclone mount, median", median(until_first), "ms");
     }
 

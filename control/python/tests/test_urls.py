@@ -122,9 +122,9 @@ def test_a_damaged_source(monkeypatch: pytest.MonkeyPatch, first: Node, tmp_path
     """Also if the other files of the model are intact."""
     (tmp_path / "model").mkdir()
     (tmp_path / "model/config.json").write_text("{}")
-    (tmp_path / "model/weights").write_text("as it was hashed")
+    (tmp_path / "model/model.safetensors").write_text("as it was hashed")
     server = hub(tmp_path / "model")
-    (tmp_path / "model/weights").write_text("as it is served.")
+    (tmp_path / "model/model.safetensors").write_text("as it is served.")
     monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
     with pytest.raises(velo.DamagedError):
         velo.load_file("hf://org/model", node=first)

@@ -166,24 +166,35 @@ fn a_put_skips_only_what_its_token_may_read() {
 
 #[test]
 fn a_put_omits_the_pieces_of_the_previous_version_within_its_rights() {
-let cluster = Cluster::start(2);
-let dir = cluster.path("images");
-let image = dir.join("disk");
-fs::create_dir(&dir).expect("a directory");
-random_file(&image, 1, (6 << 20) + 5);
-let server = &cluster.nodes[1];
-let laptop = Laptop::with_token(&cluster, server.http().expect("an address"), &Token::create(server, "job --write team-a"));
-for (path, name) in [(&dir, "team-a/directory"), (&image, "team-a/file")] {
-cluster.nodes[0].ok(&["put", text(path), "--name", name]);
-velo_tests::wait_until("the name is known", || server.run(&["stat", name]).status.success());
-fs::File::options().write(true).open(&image).and_then(|file| file.write_all_at(name.as_bytes(), 3 << 20)).expect("written");
-assert_eq!(laptop.json(&["put", text(path), "--name", name])["sent"], json!({"files": 1, "bytes": 1 << 20}));
-}
-let base = laptop.json(&["get", "team-a/file", text(&cluster.path("copy"))])["id"].take();
-assert!(same_file(&image, &cluster.path("copy")));
-let base = base.as_str().expect("an id");
-let request = format!("PUT /v1/puts/{base}/{base}?size=100&omitted=100&base={base}");
-assert!(super::is_refusal(Token::create(server, "other --write team-b").api(server, &request, "").0));
+    let cluster = Cluster::start(2);
+    let dir = cluster.path("images");
+    let image = dir.join("disk");
+    fs::create_dir(&dir).expect("a directory");
+    random_file(&image, 1, (6 << 20) + 5);
+    let server = &cluster.nodes[1];
+    let laptop = Laptop::with_token(
+        &cluster,
+        server.http().expect("an address"),
+        &Token::create(server, "job --write team-a"),
+    );
+    for (path, name) in [(&dir, "team-a/directory"), (&image, "team-a/file")] {
+        cluster.nodes[0].ok(&["put", text(path), "--name", name]);
+        velo_tests::wait_until("the name is known", || server.run(&["stat", name]).status.success());
+        fs::File::options()
+            .write(true)
+            .open(&image)
+            .and_then(|file| file.write_all_at(name.as_bytes(), 3 << 20))
+            .expect("written");
+        assert_eq!(
+            laptop.json(&["put", text(path), "--name", name])["sent"],
+            json!({"files": 1, "bytes": 1 << 20})
+        );
+    }
+    let base = laptop.json(&["get", "team-a/file", text(&cluster.path("copy"))])["id"].take();
+    assert!(same_file(&image, &cluster.path("copy")));
+    let base = base.as_str().expect("an id");
+    let request = format!("PUT /v1/puts/{base}/{base}?size=100&omitted=100&base={base}");
+    assert!(super::is_refusal(Token::create(server, "other --write team-b").api(server, &request, "").0));
 }
 
 #[derive(Clone, Copy, PartialEq)]
