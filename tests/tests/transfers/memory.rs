@@ -183,9 +183,36 @@ fn prune_frees_a_partial_transfer_of_a_blob_that_is_in_place() {
     drop(socket);
     reader.ok(&["put", "--in-place", text(&source)]);
     reader.ok(&["unpin", &root.to_string()]);
-    assert_eq!(reader.counter("store_memory_used_bytes"), SIZE);
+    assert_eq!(reader.counter("store_memory_used_bytes"), 2 << 20);
     wait_until("the memory is free", || {
         reader.ok(&["prune", "--all"]);
         reader.counter("store_memory_used_bytes") == 0
     });
+}
+
+#[test]
+fn reads_that_outgrow_the_tier_continue_on_the_disk() {
+    let cluster = Cluster::start_with(2, &Settings { memory: Some("48MiB"), ..Settings::default() });
+    let reader = &cluster.nodes[1];
+    let holder = cluster.nodes[0].id().parse().expect("an id");
+    let blobs = [1, 2].map(|seed| {
+        let source = cluster.path(&format!("source-{seed}"));
+        random_file(&source, seed, SIZE);
+        put(&cluster.nodes[0], &source).parse::<ObjectId>().expect("an id").blob
+    });
+    let mut socket = socket(reader);
+    socket.hold(blobs.to_vec()).expect("held");
+    for end in [1, 32 << 20, SIZE] {
+        for blob in blobs {
+            socket.pull_on_demand(SizedBlob { blob, size_bytes: SIZE }, vec![holder]).expect("a job");
+            socket.demand(blob, 0..end, TIMEOUT).expect("it arrives");
+        }
+        assert!(reader.counter("store_memory_used_bytes") <= if end == 1 { 4 << 20 } else { 48 << 20 });
+    }
+    for blob in blobs {
+        let mut bytes = Vec::new();
+        std::io::copy(&mut std::fs::File::from(socket.open(blob, true).expect("stored").0), &mut bytes)
+            .expect("read");
+        assert_eq!(velo_object::BlobId::of(&bytes), blob);
+    }
 }

@@ -203,18 +203,19 @@ fn eviction_from_memory_loses_nothing_and_spares_open_files() {
 }
 
 #[test]
-fn a_local_read_loads_a_file_and_a_header_is_evicted_before_it() {
+fn a_local_read_loads_a_file_and_a_header_does_not_displace_it() {
     let host = Host::new();
     let [model, header, next] = [1, 2, 3].map(|seed| noise(4 * MIB, seed));
     let id = stage_all(&host.open(0), &model, StageKind::Blob);
-    let store = host.open(9);
+    let store = host.open(10);
     let threads = background(&store);
     assert!(read(&store, &id) == model);
     eventually("loaded", || host.file_in_memory(&id).exists());
     drop(threads);
-    land(&begin(&store, &header), &header, 0);
+    let header_id = read_pieces(&store, &header, 0..1).unwrap().id();
     let next_id = stage_all(&store, &next, StageKind::Blob);
     assert!(host.file_in_memory(&id).exists() && host.file_in_memory(&next_id).exists());
+    assert!(is_served_from_memory(&store, &header_id));
     assert_eq!(store.memory_usage().problem, None);
 }
 
@@ -239,7 +240,7 @@ fn a_restart_keeps_files_and_transfers_in_memory_but_distrusts_them() {
         File::options().write(true).open(path).unwrap().write_all_at(b"damage", 99).unwrap();
     }
     let store = host.open(16);
-    assert_eq!(store.memory_usage().used_bytes, 12 << 20);
+    assert_eq!(store.memory_usage().used_bytes, 10 << 20);
     assert!(read(&store, &intact_id) == intact && read(&store, &copy_id) == copy);
     assert!(matches!(store.open_blob(&only_id, false), Err(StoreError::NotFound(_))));
     let staging = begin(&store, &partial);
@@ -276,7 +277,7 @@ fn a_partial_file_costs_its_pages_and_takes_its_pieces_to_a_disk() {
     let store = host.open(16);
     let contents = [1, 2, 3].map(|seed| noise(12 * MIB, seed));
     let [first, second, third] =
-        contents.each_ref().map(|content| read_pieces(&store, content, 0..2).unwrap());
+        contents.each_ref().map(|content| read_pieces(&store, content, 0..1).unwrap());
     assert_eq!(store.memory_usage().used_bytes, 6 << 20);
     let first = store.resume(first, true).unwrap();
     assert!(is_served_from_memory(&store, &first.id()));
@@ -284,7 +285,7 @@ fn a_partial_file_costs_its_pages_and_takes_its_pieces_to_a_disk() {
     for (staging, content, is_whole) in [(second, &contents[1], true), (third, &contents[2], false)] {
         let id = store.resume(staging, is_whole).unwrap().id();
         assert!(!is_served_from_memory(&store, &id));
-        read_pieces(&store, content, 2..12).unwrap().commit().unwrap();
+        read_pieces(&store, content, 1..12).unwrap().commit().unwrap();
         assert!(served_bytes(&store.serve(&id, BlobPart::Blob, 0..1 << 20).unwrap()) == content[..MIB]);
     }
     assert_eq!(store.memory_usage().used_bytes, 12 << 20);
