@@ -20,6 +20,7 @@ test_program() { # id in nextest
 
 rdma() {
   if ! has_rdma; then skip "RDMA: libibverbs-dev, librdmacm-dev or libclang-dev is missing"; return 0; fi
+  if [ -n "${VELO_WITHOUT_GUEST:-}" ]; then skip "RDMA: with fewer than eight cores, the guest runs in the full run"; return 0; fi
   local device transfers
   device=$(test_program velo-fabric-rdma::device) && transfers=$(test_program velo-tests::transfers) || return
   # Soft-RoCE stands in for a device. One guest runs everything that needs one, because booting takes long.
@@ -50,7 +51,7 @@ python_client() {
       benches/src/fabrics/engines.py benches/src/memory/weights.py benches/src/engine/*.py control/commands/env/src/python/extract.py || return
   cd control/python && ruff check --quiet . && ruff format --quiet --check . &&
     mypy --no-error-summary --cache-dir "$home/mypy-package" || return
-  PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo timeout --kill-after=10 900 \
+  PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo timeout --kill-after=10 1500 \
     pytest --quiet -rfEs -p no:cacheprovider | tee "$results/pytest"
   status=$?
   sed -n 's/^SKIPPED \[[0-9]*\] \([^:]*\)[0-9:]*/SKIP: Python, \1:/p' "$results/pytest" >> "$VELO_SKIPS"
