@@ -64,7 +64,11 @@ power() {
   VELO_BUILT=1 VELO_EXECUTABLE=$target/debug/velo tests/guest/power-loss "${VELO_IMAGES:-$images}"
 }
 
-checker() { "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)"; }
+checker() {
+  "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" &&
+    # A leaving node has the last copy of a publication, whose objects are deleted later.
+    "$target/debug/velo-checker" simulated --seed 301399
+}
 
 openapi() { tests/openapi/run "$target/debug/velo"; }
 

@@ -94,8 +94,13 @@ impl Steps {
 
     async fn content(&self, mut roots: Roots, progress: &Progress) -> Result<Outcome, Failure> {
         roots.extend(self.roots.last_copies(&self.uploads.handover.bases()).await?);
+        let mut published = Outcome::default();
+        self.uploads.handover.move_publications(&mut roots, &mut published).await?;
         roots.extend(self.roots.owned().await?);
-        Ok(self.roots.hand_over(roots, true, &|count, first| progress.set_copying(count, first)).await)
+        let mut outcome =
+            self.roots.hand_over(roots, true, &|count, first| progress.set_copying(count, first)).await;
+        outcome.remaining.extend(published.remaining);
+        Ok(outcome)
     }
 
     /// Synchronises names, tables, journals and forges with a member that stays. Returns that member.

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use velo_api::{Reason, StoredItem};
 use velo_core::Core;
-use velo_core::leaving::{Outcome, Successors, ensure_staying};
+use velo_core::leaving::{Outcome, Roots, Successors, ensure_staying};
 use velo_core::replication::Rollouts;
 use velo_core::retention::Retention;
 use velo_http_server::content::as_blob;
@@ -202,6 +202,49 @@ impl Handover {
                 outcome.record(format_args!("a copy of the uploads to {name}"), 0, result);
             }
         }
+    }
+
+    /// Takes the publications out of `roots`, and moves their local files as those of uploads. Any other owner would keep
+    /// their objects after these are deleted.
+    ///
+    /// # Errors
+    /// velod does not respond, or a table cannot be read.
+    #[boxed]
+    pub async fn move_publications(
+        &self,
+        roots: &mut Roots,
+        outcome: &mut Outcome,
+    ) -> Result<(), UploadError> {
+        let bases = &self.reader.bases;
+        let mut published = BTreeSet::new();
+        for (_, journal) in bases.replica.storage.journals().iter() {
+            published.extend(
+                journal
+                    .published_ids()
+                    .filter(|id| id.kind == ObjectKind::Tree && Some(*id) != journal.base_id()),
+            );
+        }
+        // Another name that points to the same tree needs its own owner.
+        let has_uploads =
+            |name: &str| bases.replica.storage.journals().iter().any(|(other, _)| other.as_str() == name);
+        published.retain(|id| {
+            roots
+                .get(id)
+                .is_some_and(|owners| owners.iter().all(|owner| owner.name().is_some_and(has_uploads)))
+        });
+        let mut leases = Vec::new();
+        for root in &published {
+            roots.remove(root);
+            let table = bases.content.load_table(*root).await?;
+            let files = table.tree().packs().chain(table.tree().blobs()).map(|file| file.blob);
+            for batch in Vec::from_iter(files.chain([root.blob])).chunks(MAX_BATCH_BLOBS) {
+                let mut stats = bases.velod.stat(batch.to_vec()).await?.into_iter();
+                let mut local = batch.to_vec();
+                local.retain(|_| stats.next().flatten().is_some_and(|stat| stat.complete));
+                leases.push(self.pins.lease(local).await?);
+            }
+        }
+        if published.is_empty() { Ok(()) } else { self.move_versions(published, outcome).await }
     }
 
     /// Copies the files that uploads have pinned here for these versions.
