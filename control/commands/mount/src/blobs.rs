@@ -25,6 +25,8 @@ pub(crate) struct Blob {
     /// The id with which velod opens it. That of a URL's file changes when its download ends.
     pub(crate) key: Mutex<BlobId>,
     pub(crate) pattern: Mutex<Pattern>,
+    /// Whether its pieces come from a download whose digest is still to be checked.
+    pub(crate) awaits_digest: AtomicBool,
     opened: Mutex<Option<OpenFile>>,
     is_pack: bool,
     /// Whether the last open found a thin pack. Its files are read by their own ids.
@@ -81,6 +83,7 @@ impl Blob {
             sized_blob,
             key: Mutex::new(sized_blob.blob),
             pattern: Mutex::default(),
+            awaits_digest: AtomicBool::new(false),
             opened: Mutex::default(),
             is_pack: false,
             is_thin: AtomicBool::new(false),
@@ -113,8 +116,12 @@ impl Blob {
         Pieces::new(self.sized_blob.size_bytes).covering(range.clone())
     }
 
-    /// Returns the position of a range, if all its pieces are confirmed.
+    /// Returns the position of a range, if all its pieces are confirmed. The read that completes a download's file
+    /// also needs its digest.
     pub(crate) fn confirmed_position(&self, range: &Range<u64>) -> Option<FilePosition> {
+        if self.awaits_digest.load(Relaxed) && self.pattern.lock().is_whole(self.sized_blob.size_bytes) {
+            return None;
+        }
         let opened = self.lock_current();
         let opened = opened.as_ref()?;
         let is_confirmed =

@@ -128,11 +128,11 @@ pub trait RemoteFiles: std::fmt::Debug + Send + Sync + 'static {
 
 /// One read of [`RemoteFiles`]. Its planned ranges are still fetched for a while after it is dropped.
 pub trait RemoteRead: Send {
-    /// States the plan, and waits briefly for its first range.
+    /// States the plan, and waits briefly for its first range. `is_whole` requests the rest of the file too.
     ///
     /// # Errors
     /// [`RemoteError`].
-    fn advance(&mut self, ranges: &[Range<u64>]) -> Result<Arrived, RemoteError>;
+    fn advance(&mut self, ranges: &[Range<u64>], is_whole: bool) -> Result<Arrived, RemoteError>;
 }
 
 /// The state of a file of [`RemoteFiles`] in the store.
@@ -144,6 +144,8 @@ pub struct Arrived {
     pub ready: Vec<Range<u64>>,
     /// The progress of its download.
     pub downloaded_bytes: u64,
+    /// Whether the server's digest is still to be checked when the download ends.
+    pub awaits_digest: bool,
 }
 
 /// The content to mount.

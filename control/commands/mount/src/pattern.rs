@@ -39,6 +39,12 @@ impl Pattern {
         self.read_bytes += range.end - range.start;
     }
 
+    /// Whether the reads have touched each piece, and have had as many bytes as the file.
+    pub(crate) fn is_whole(&self, size_bytes: u64) -> bool {
+        self.read_bytes >= size_bytes
+            && self.pieces.get(&0).is_some_and(|run| run.end * PIECE_BYTES >= size_bytes)
+    }
+
     pub(crate) fn plan(&self, awaited: Range<u64>, size_bytes: u64) -> Plan {
         let last = awaited.end.saturating_sub(1) / PIECE_BYTES;
         let run_pieces = self.pieces.get(&last).map_or(0, |run| last - run.start);

@@ -3,6 +3,7 @@
 //! A plan for an id goes to velod, so it works while velo-control restarts. Only velo-control can download from a URL.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use velo_object::PIECE_BYTES;
@@ -133,7 +134,9 @@ impl RemoteSupply {
             && client.stat_one(id)?.is_some_and(|stat| stat.complete)
         {
             *blob.key.lock() = id;
-            return confirm(client, blob, plan, timeout).map(Ok);
+            confirm(client, blob, plan, timeout)?;
+            blob.awaits_digest.store(false, Relaxed);
+            return Ok(Ok(()));
         }
         let deadline = Instant::now() + timeout;
         let ranges = Vec::from_iter(
@@ -144,7 +147,8 @@ impl RemoteSupply {
             let read =
                 self.read.get_or_insert_with(|| Arc::clone(&self.files).read(blob.sized_blob, read_bytes));
             let requested_file = blob.file();
-            let arrived = match read.advance(&ranges) {
+            let is_whole = blob.pattern.lock().is_whole(blob.sized_blob.size_bytes);
+            let arrived = match read.advance(&ranges, is_whole) {
                 Ok(arrived) => arrived,
                 Err(error) => return Ok(Err(error)),
             };
@@ -154,7 +158,11 @@ impl RemoteSupply {
                         let piece = index * PIECE_BYTES..(index + 1) * PIECE_BYTES;
                         arrived.ready.iter().any(|range| range.start < piece.end && piece.start < range.end)
                     };
+                    blob.awaits_digest.store(arrived.awaits_digest, Relaxed);
                     blob.confirm(&file, blob.pieces(&plan.covered()).filter(is_ready));
+                    if is_whole && arrived.awaits_digest {
+                        break;
+                    }
                 }
                 (Some((key, _)), _) => {
                     *blob.key.lock() = key;

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use velo_api::client::ClientError;
 use velo_api::{
     ImportQuery, ImportRequest, JobPhase, ListedFile, PartRequest, PartView, PathFilter, PlannedRead,
     ReadPlan, SkippedFile, VersionQuery, WaitQuery, routes,
@@ -27,6 +28,7 @@ use crate::get::{import, naming};
 
 /// The number of bytes that programs read from a file before all of it is downloaded.
 const WHOLE_FILE_AFTER_BYTES: u64 = 32 << 20;
+const CHANGED: &str = "the file has changed at its server: mount the URL again";
 const POLL: WaitQuery = WaitQuery { wait_ms: 100 };
 /// Time after which a plan is sent again. The node responds much sooner unless it hangs.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,7 +97,7 @@ impl Listed {
     }
 
     fn index(&self, key: BlobId) -> anyhow::Result<usize> {
-        let changed = || Failure::not_found("the file has changed at its server: mount the URL again");
+        let changed = || Failure::not_found(CHANGED);
         self.indexes.get(&key).copied().ok_or_else(changed)
     }
 }
@@ -294,13 +296,14 @@ impl UrlRead {
 }
 
 impl RemoteRead for UrlRead {
-    fn advance(&mut self, ranges: &[Range<u64>]) -> Result<Arrived, RemoteError> {
+    fn advance(&mut self, ranges: &[Range<u64>], is_whole: bool) -> Result<Arrived, RemoteError> {
         let view = self.files.request(|listed| {
             let files = vec![PlannedRead {
                 id: self.file.blob.to_hex(),
                 listed: Some(listed.index(self.file.blob)?),
                 size_bytes: Some(self.file.size_bytes),
                 ranges: ranges.iter().map(|range| (range.start, range.end)).collect(),
+                whole: is_whole,
                 ..PlannedRead::default()
             }];
             self.send(
@@ -315,6 +318,9 @@ impl RemoteRead for UrlRead {
         });
         let view = view.map_err(|error| match exit::status(&error) {
             exit::INTEGRITY | exit::NOT_FOUND => RemoteError::Permanent(format!("{error:#}")),
+            _ if error.downcast_ref().and_then(ClientError::code) == Some("conflict") => {
+                RemoteError::Permanent(CHANGED.to_owned())
+            }
             _ => RemoteError::Transient(format!("{error:#}")),
         })?;
         if let Some(cause) = view.waiting.filter(|_| view.stalled || view.ready.is_empty()) {
@@ -331,6 +337,8 @@ impl RemoteRead for UrlRead {
             file: view.key.and_then(|key| key.parse::<ObjectId>().ok()).map(|id| id.blob).zip(view.inode),
             ready: view.ready.into_iter().map(|(start, end)| start..end).collect(),
             downloaded_bytes: view.downloaded_bytes,
+            // The digest of a file that does not fit follows the reads, and fails the last one.
+            awaits_digest: !view.verified && !view.oversized,
         })
     }
 }

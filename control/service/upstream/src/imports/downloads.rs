@@ -47,11 +47,24 @@ pub(super) enum Caller {
 pub(super) struct Downloads {
     pub(super) context: Arc<Context>,
     files: Mutex<HashMap<Key, Arc<Download>>>,
+    /// The files that have not matched their digests, and when.
+    mismatches: Mutex<HashMap<Key, Instant>>,
 }
 
 impl Downloads {
     pub(super) fn new(context: Arc<Context>) -> Arc<Self> {
-        Arc::new(Self { context, files: Mutex::default() })
+        Arc::new(Self { context, files: Mutex::default(), mismatches: Mutex::default() })
+    }
+
+    pub(super) fn record_mismatch(&self, access: &Access) {
+        let mut mismatches = self.mismatches.lock();
+        mismatches.retain(|_, at| at.elapsed() < MAX_MISMATCH_TTL);
+        mismatches.insert(access.source_key(), Instant::now());
+    }
+
+    /// Whether a download of this file has recently failed its digest.
+    pub(super) fn is_suspect(&self, access: &Access) -> bool {
+        self.mismatches.lock().get(&access.source_key()).is_some_and(|at| at.elapsed() < MAX_MISMATCH_TTL)
     }
 
     pub(super) fn find(&self, source_key: &Key) -> Option<Arc<Download>> {
@@ -123,6 +136,7 @@ impl Downloads {
                 tracing::warn!(%error, url = redact_url(url), "cannot download a file");
                 // Without the first, every retry of a client would download a large file again.
                 let for_clients = if error.is_digest_mismatch() {
+                    self.record_mismatch(&download.access);
                     started.elapsed().min(MAX_MISMATCH_TTL)
                 } else {
                     Duration::ZERO

@@ -140,6 +140,6 @@ impl PlannedDownload {
     /// Advances the digest of a file that is larger than the store.
     pub(crate) async fn pass(&self) -> Result<Passage, ImportError> {
         let draft = self.wants.first().and_then(|want| want.download.arrivals.draft());
-        self.served.pass(&self.downloads.context, &self.access, draft).await
+        self.served.pass(&self.downloads, &self.access, draft).await
     }
 }

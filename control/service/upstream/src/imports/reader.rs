@@ -89,7 +89,7 @@ struct Reader {
 pub(super) async fn read(
     downloads: &Arc<Downloads>,
     content: &Arc<ContentReader>,
-    request: ReadRequest,
+    mut request: ReadRequest,
 ) -> Result<(Option<u64>, Body), ImportFailure> {
     let (context, file, range, queue) =
         (&downloads.context, &request.access.file, request.range.clone(), SendfileQueue::current());
@@ -101,10 +101,17 @@ pub(super) async fn read(
         return Ok((Some(size_bytes), chunks(blob, range.start..range.end.min(size_bytes), queue).boxed()));
     }
     let is_whole = range.start == 0 && Some(range.end) >= file.size_bytes;
+    let room_bytes = content.room_bytes().await.map_err(ImportError::from)?;
+    // A client whose response was cut off asks for the rest, which must not complete its damaged file.
+    if !is_whole && !file.version.is_mirrored() && downloads.is_suspect(&request.access) {
+        if file.size_bytes > Some(room_bytes) {
+            return Err(ImportError::from(RemoteError::Damaged(file.url.clone())).into());
+        }
+        request.is_early = false;
+    }
     let ranged_bytes =
         request.access.joint_size().filter(|_| request.is_early && !file.version.is_mirrored());
     let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
-    let room_bytes = content.room_bytes().await.map_err(ImportError::from)?;
     let window = pieces.start..pieces.start + (room_bytes / OVERSIZED_WINDOW_DIVISOR / PIECE_BYTES).max(1);
     let window = (ranged_bytes > Some(room_bytes) && window.end < pieces.end).then_some(window);
     let is_sparse = window.is_some() || ranged_bytes.is_some() && !is_whole;
@@ -205,8 +212,7 @@ impl Reader {
             served.record(&[(index, value)], &access.file.url)?;
             if self.is_whole
                 && self.window.is_some()
-                && let Passage::Needs(next) =
-                    served.pass(&self.downloads.context, access, Some(draft)).await?
+                && let Passage::Needs(next) = served.pass(&self.downloads, access, Some(draft)).await?
                 && next <= index
             {
                 return Ok(None);

@@ -14,8 +14,8 @@ use velo_origin_client::{Digest, RemoteError};
 use velo_runtime::task::joined;
 
 use super::ImportError;
-use super::context::Context;
 use super::download::Access;
+use super::downloads::Downloads;
 
 /// The state of the digest of a file that passes through the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,13 +82,13 @@ impl Served {
     /// Adds the next pieces of a draft to the digest, up to the first missing one. Fails once the digest has not matched.
     pub(super) async fn pass(
         self: &Arc<Self>,
-        context: &Context,
+        downloads: &Downloads,
         access: &Access,
         draft: Option<Arc<Draft>>,
     ) -> Result<Passage, ImportError> {
         let mut check = Arc::clone(&self.check).lock_owned().await;
         if matches!(*check, Check::NotStarted) {
-            let remote = context.sources.open_remote(&access.file, access.token.clone())?;
+            let remote = downloads.context.sources.open_remote(&access.file, access.token.clone())?;
             let digest = access.expected_digest(Some(remote)).await;
             *check = if digest.is_none() {
                 Check::Ended { has_matched: true }
@@ -99,7 +99,8 @@ impl Served {
         let this = Arc::clone(self);
         let url = access.file.url.clone();
         let count = Pieces::new(access.file.size_bytes.unwrap_or(0)).count();
-        joined(velo_runtime::spawn_blocking(move || {
+        let digested = draft.clone().filter(|_| matches!(*check, Check::Running(..)));
+        let passage = joined(velo_runtime::spawn_blocking(move || {
             let mut piece = Vec::new();
             while let Check::Running(digest, next) = &mut *check {
                 let read = draft.as_ref().map(|draft| draft.read_into(*next, &mut piece)).transpose()?;
@@ -116,6 +117,12 @@ impl Served {
             damaged_unless(matches!(*check, Check::Ended { has_matched: true }), &url)
                 .map(|()| Passage::Matched)
         }))
-        .await
+        .await;
+        if let Some(draft) = digested.filter(|_| passage.as_ref().is_err_and(ImportError::is_digest_mismatch))
+        {
+            downloads.record_mismatch(access);
+            draft.discard().await;
+        }
+        passage
     }
 }
