@@ -4,6 +4,8 @@ import contextlib
 import filecmp
 import http.client
 import json
+import os
+import subprocess
 import threading
 from pathlib import Path
 from typing import Any, Dict, Iterator, Tuple
@@ -48,6 +50,35 @@ def test_one_file_may_be_larger_than_the_store(small: Tuple[Node, Node], tmp_pat
     is_right = response.read() == (tmp_path / "model/model.safetensors").read_bytes()
     connection.close()
     assert is_right
+
+
+def test_open_and_get_need_no_room_for_a_partly_read_file(small: Tuple[Node, Node], tmp_path: Path) -> None:
+    path = tmp_path / "model/model.safetensors"
+    write_shard(path, 16, 2 * MIB)
+    tree, blob = (velo.put(put, node=small[0]) for put in (path.parent, path))
+    with Upstream(path.parent) as upstream:
+        url = f"{upstream.url}/{path.name}"
+        for what in (f"{tree}/{path.name}", blob, url):
+            with velo.open(what, node=small[1]) as file:
+                assert (file.read(100), file.size) == (path.read_bytes()[:100], path.stat().st_size)
+        for at, what in enumerate((blob, url)):
+            velo.get(what, tmp_path / str(at), node=small[1])
+            assert filecmp.cmp(path, tmp_path / str(at), shallow=False)
+
+
+def test_a_mount_does_not_complete_a_damaged_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
+        pytest.skip("this mount needs root and /dev/fuse")
+    write_shard(tmp_path / "model/model.safetensors", 8, 2 * MIB)
+    running = Running(tmp_path / "node")
+    (tmp_path / "mount").mkdir()
+    with Upstream(tmp_path / "model") as upstream, cluster_of([running]), contextlib.ExitStack() as stack:
+        monkeypatch.setenv("HF_ENDPOINT", upstream.url)
+        write_shard(tmp_path / "model/model.safetensors", 8, 2 * MIB, seed=1)
+        running.run("mount", "--lazy", "--no-id", "--background", "hf://org/model", str(tmp_path / "mount"))
+        stack.callback(subprocess.run, ["umount", "--lazy", tmp_path / "mount"], check=True)
+        with pytest.raises(OSError, match="Input/output error"):
+            (tmp_path / "mount/model.safetensors").read_bytes()
 
 
 def test_a_tensor_that_cannot_fit_names_the_remedy(small: Tuple[Node, Node], tmp_path: Path) -> None:
@@ -99,6 +130,9 @@ def test_a_download_larger_than_the_store_must_match(is_intact: bool, monkeypatc
                 connection.request("GET", "/org/model/resolve/main/model.safetensors")
                 is_right = connection.getresponse().read() == path.read_bytes()
                 assert is_right
+            with contextlib.closing(http.client.HTTPConnection(address)) as connection:
+                connection.request("GET", "/org/model/resolve/main/model.safetensors", headers={"Range": "bytes=-9"})
+                assert connection.getresponse().status == (206 if is_intact else 422)
 
 
 def test_a_load_waits_for_its_node_but_not_for_ever(tmp_path: Path) -> None:

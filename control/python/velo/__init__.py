@@ -4,7 +4,7 @@ The functions use the node that the command ``velo`` would use: that of this mac
 """
 
 from . import aio, compiled
-from .contents import File, open
+from .contents import File
 from .distributed import publish_distributed
 from .errors import (
     CancelledError,
@@ -16,6 +16,7 @@ from .errors import (
     VeloError,
 )
 from .files import get, put
+from .lazy import open
 from .node import Node
 from .progress import Progress
 from .publishing import publish

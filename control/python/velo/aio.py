@@ -10,7 +10,7 @@ import asyncio
 import threading
 from typing import Any, Callable, Dict, Optional, TypeVar
 
-from . import contents, files, tensors
+from . import files, lazy, tensors
 from .contents import File
 from .incoming import Select
 from .node import Node, StrPath
@@ -54,7 +54,7 @@ async def open(
     what: str, *, wait: float = DEFAULT_WAIT_S, progress: Optional[OnProgress] = None, node: Optional[Node] = None
 ) -> File:
     """As :func:`velo.open`."""
-    return await _run(contents.open, what, wait=wait, progress=progress, node=node)
+    return await _run(lazy.open, what, wait=wait, progress=progress, node=node)
 
 
 async def load_file(

@@ -121,13 +121,7 @@ def open(
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> File:
-    """Opens a file for reading, fetching its content first if necessary.
-
-    :param what: a name or an id of a file, ``NAME/PATH`` for a file of a directory, or a URL.
-    :param wait: how many seconds to wait for a node that has the content.
-    :param progress: a callback for progress updates.
-    :raises VeloError: its ``code`` identifies the cause.
-    """
+    """Like :func:`velo.open`, for a file that fits the store."""
     source = Source(node or Node(), wait, progress)
     resolved = transfers.find(source, what)
     if resolved.id.startswith("blob:"):

@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Optional
 
-from .contents import Raw
+from . import contents, transfers
+from .contents import File, Raw
+from .errors import VeloError
+from .imports import Import
+from .node import Node
 from .planned import PlannedFile
-from .reads import Reader
-from .transfers import Source
+from .progress import OnProgress
+from .reads import Reader, takes_plans
+from .transfers import DEFAULT_WAIT_S, Source
 from .trees import Entry, Tree
 
 # The most that one call waits for. A longer read need not fit the store of the node.
@@ -20,12 +25,12 @@ _WHOLE_AFTER_BYTES = 32 << 20
 class LazyRaw(Raw):
     """Makes a plan from the reads: after a sequential run, as many bytes again are fetched."""
 
-    def __init__(self, source: Source, tree: Optional[Tree], entry: Entry) -> None:
+    def __init__(self, source: Source, tree: Optional[Tree], entry: Entry, listing: Optional[Import] = None) -> None:
         super().__init__(entry.size)
         self._file = PlannedFile(entry, [])
         self._run_start = self._run_end = 0
         self._reader: Optional[Reader] = None
-        self._reader = Reader(source, tree)
+        self._reader = Reader(source, tree, listing)
         self._reader.plan([self._file], reports_progress=False)
 
     def readinto(self, buffer: Any) -> int:
@@ -65,3 +70,41 @@ class LazyRaw(Raw):
     def _read(self, start: int, end: int) -> memoryview:
         assert self._reader is not None
         return self._reader.read(start, end).memory
+
+
+def open(
+    what: str,
+    *,
+    wait: float = DEFAULT_WAIT_S,
+    progress: Optional[OnProgress] = None,
+    node: Optional[Node] = None,
+) -> File:
+    """Opens a file for reading. It is fetched first if it fits the store of the node, and otherwise as it is read.
+
+    :param what: a name or an id of a file, ``NAME/PATH`` for a file of a directory, or a URL.
+    :param wait: how many seconds to wait for a node that has the content.
+    :param progress: a callback for progress updates.
+    :raises VeloError: its ``code`` identifies the cause.
+    """
+    source = Source(node or Node(), wait, progress)
+    try:
+        return contents.open(what, wait=wait, progress=progress, node=source.node)
+    except VeloError as error:
+        raw = _open_lazily(source, what) if error.code == "full" and takes_plans(source.node) else None
+        if raw is None:
+            raise
+        return File(raw)
+
+
+def _open_lazily(source: Source, what: str) -> Optional[LazyRaw]:
+    if transfers.is_url(what):
+        listing = transfers.with_credentials(source, what, Import.start)
+        return None if isinstance(listing, str) or listing.tree() else LazyRaw(source, None, listing.file(), listing)
+    resolved = transfers.find(source, what)
+    if resolved.path:
+        tree = Tree.cached(source, resolved.id)
+        return LazyRaw(source, tree, contents.follow(source, tree, resolved.path))
+    with Reader(source) as reader:
+        entry = Entry(what, "file", 0, resolved.id, what)
+        reader.plan([PlannedFile(entry, [(0, 1)])], reports_progress=False)
+        return LazyRaw(source, None, entry._replace(size=len(reader.read(0, 1).memory)))

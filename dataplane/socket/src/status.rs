@@ -24,6 +24,25 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns a gauge, or 0 if it is absent.
+    pub fn gauge(&self, name: &str) -> u64 {
+        self.gauges.iter().find(|(gauge, _)| gauge == name).map_or(0, |(_, value)| *value)
+    }
+
+    /// Returns the size of the largest file that the store could hold for a reader, on its disks or in memory.
+    pub fn room_bytes(&self) -> u64 {
+        let pinned = self.gauge("store_pinned_bytes");
+        let cache = self.gauge("store_used_bytes").saturating_sub(pinned) + self.gauge("store_staged_bytes");
+        let disk = self.gauge("store_disk_free_bytes").saturating_add(cache);
+        let on_disks = match self.gauge("store_capacity_bytes") {
+            0 => disk,
+            capacity => disk.min(capacity.saturating_sub(pinned)),
+        };
+        on_disks.max(self.gauge("store_memory_capacity_bytes"))
+    }
+}
+
+impl Status {
     /// The start of the note about a memory tier that cannot use its size.
     pub const MEMORY_NOTE: &str = "the memory tier has a problem: ";
 

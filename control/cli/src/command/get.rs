@@ -310,6 +310,8 @@ impl Get {
             }
             true => import::import(node, &self.what, &request.filter, interrupt, &mut progress)
                 .map(|done| (done.id, done.left_out))?,
+            // The requests for the ranges wait for a node that restarts.
+            false if !self.ranges.is_empty() => (self.what.parse()?, Vec::new()),
             false if request.filter.is_empty() => (node.resolve(&self.what)?, Vec::new()),
             false => (resolve_part(node, &self.what, &request.filter)?, Vec::new()),
         };

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use velo_core::transfers::Transfers;
 use velo_core::transfers::origin::{MAX_TABLE_BYTES, read};
-use velo_core::velod::{Velod, VelodError, store_room_bytes};
+use velo_core::velod::{Velod, VelodError};
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PIECE_BYTES};
 use velo_runtime::boxed;
 use velo_socket::{ErrorCode, JobState, check_current};
@@ -147,7 +147,7 @@ impl ContentReader {
         if let Some((_, bytes)) = known.filter(|(at, _)| at.elapsed() < ROOM_TTL) {
             return Ok(bytes);
         }
-        let bytes = store_room_bytes(&self.velod.status().await?);
+        let bytes = self.velod.status().await?.room_bytes();
         *self.room.lock() = Some((Instant::now(), bytes));
         Ok(bytes)
     }

@@ -304,8 +304,9 @@ fn open(
         let have = staging.have();
         if let Some(mut outboard) = outboard {
             let size_bytes = outboard.size_bytes();
-            // The last piece proves the size; so does a verified tree.
-            if trusted_bytes == Some(size_bytes) || have.contains(outboard.pieces().last()) {
+            // The last piece proves the size; so does a verified tree. But readers can open a file that began without
+            // proof only after that piece, which a job on demand may never fetch.
+            if is_whole && trusted_bytes == Some(size_bytes) || have.contains(outboard.pieces().last()) {
                 outboard.confirm();
             }
             if outboard.is_confirmed() {

@@ -39,8 +39,12 @@ impl Keep {
         Ok(self.is_direct()
             && match velod.stat_one(blob)? {
                 None => true,
-                // Resume a partial blob in the store.
-                Some(stat) if !stat.complete => self == Self::Nothing || stat.stored_bytes == 0,
+                // Resume a partial blob in the store, if it can be completed there.
+                Some(stat) if !stat.complete => {
+                    self == Self::Nothing
+                        || stat.stored_bytes == 0
+                        || stat.size_bytes > Some(velod.status()?.room_bytes())
+                }
                 Some(stat) if is_in_place(&stat) => true,
                 Some(stat) => {
                     !stat.pinned

@@ -10,7 +10,7 @@ use velo_pacing::Backoff;
 use velo_socket::Priority;
 
 use super::Replication;
-use crate::velod::{VelodError, gauge, store_available_bytes};
+use crate::velod::{VelodError, store_available_bytes};
 
 /// Interval between checks for incomplete pins.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -94,7 +94,7 @@ impl Replication {
 
     async fn refill_conditions(&self) -> Option<Conditions> {
         let status = self.velod.status().await.ok()?;
-        let incomplete = gauge(&status, "store_incomplete_pins");
+        let incomplete = status.gauge("store_incomplete_pins");
         let members = if incomplete == 0 {
             BTreeSet::new()
         } else {

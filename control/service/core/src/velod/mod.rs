@@ -120,42 +120,24 @@ pub trait Link: Send + Sync + 'static {
     fn dedicated(&self) -> Arc<dyn Link>;
 }
 
-/// Returns a gauge of velod, or 0 if it is absent.
-pub fn gauge(status: &Status, name: &str) -> u64 {
-    status.gauges.iter().find(|(gauge_name, _)| gauge_name == name).map_or(0, |(_, value)| *value)
-}
-
 /// Returns the free space of the store, limited by its capacity and its disks.
 pub fn store_free_bytes(status: &Status) -> u64 {
-    let disk = gauge(status, "store_disk_free_bytes");
-    match gauge(status, "store_capacity_bytes") {
+    let disk = status.gauge("store_disk_free_bytes");
+    match status.gauge("store_capacity_bytes") {
         0 => disk,
-        capacity => disk.min(capacity.saturating_sub(gauge(status, "store_used_bytes"))),
+        capacity => disk.min(capacity.saturating_sub(status.gauge("store_used_bytes"))),
     }
 }
 
 /// Returns the free space that the store would have after evicting all cached content.
 pub fn store_available_bytes(status: &Status) -> u64 {
-    let pinned = gauge(status, "store_pinned_bytes");
-    let evictable = gauge(status, "store_used_bytes").saturating_sub(pinned);
-    let disk = gauge(status, "store_disk_free_bytes").saturating_add(evictable);
-    match gauge(status, "store_capacity_bytes") {
+    let pinned = status.gauge("store_pinned_bytes");
+    let evictable = status.gauge("store_used_bytes").saturating_sub(pinned);
+    let disk = status.gauge("store_disk_free_bytes").saturating_add(evictable);
+    match status.gauge("store_capacity_bytes") {
         0 => disk,
         capacity => disk.min(capacity.saturating_sub(pinned)),
     }
-}
-
-/// Returns the size of the largest file that the store could hold for a reader, on its disks or in memory.
-pub fn store_room_bytes(status: &Status) -> u64 {
-    let pinned = gauge(status, "store_pinned_bytes");
-    let cache =
-        gauge(status, "store_used_bytes").saturating_sub(pinned) + gauge(status, "store_staged_bytes");
-    let disk = gauge(status, "store_disk_free_bytes").saturating_add(cache);
-    let on_disks = match gauge(status, "store_capacity_bytes") {
-        0 => disk,
-        capacity => disk.min(capacity.saturating_sub(pinned)),
-    };
-    on_disks.max(gauge(status, "store_memory_capacity_bytes"))
 }
 
 /// A typed client of velod.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use velo_api::{Link, LiveSnapshot, MemberSummary, PeerState, Problem, Sample, TierStats, Transfer};
 use velo_core::cluster::Cluster;
 use velo_core::metrics::{Lookups, Metrics};
-use velo_core::velod::{self, Velod, VelodError, gauge};
+use velo_core::velod::{self, Velod, VelodError};
 use velo_object::{NodeId, ObjectId};
 use velo_peers::refs::{Refs, is_internal};
 use velo_runtime::now_ms;
@@ -304,7 +304,7 @@ impl Live {
             tiers: self.update_tier_stats(self.metrics.lookups()),
             members_up,
             members,
-            store_used_bytes: gauge(status, "store_used_bytes"),
+            store_used_bytes: status.gauge("store_used_bytes"),
             store_free_bytes: velod::store_free_bytes(status),
             transfers,
             links,

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use velo_api::{Problem, Severity};
 use velo_core::cluster::Cluster;
-use velo_core::velod::{VelodError, gauge};
+use velo_core::velod::VelodError;
 use velo_object::NodeId;
 use velo_peers::membership::{Liveness, PeerState, Roster, RosterEntry};
 use velo_socket::Status;
@@ -125,7 +125,7 @@ pub(super) fn find(
                     ),
                 );
             }
-            let incomplete = gauge(status, "store_incomplete_pins");
+            let incomplete = status.gauge("store_incomplete_pins");
             if incomplete > 0 {
                 report(
                     Severity::Warning,
@@ -136,10 +136,10 @@ pub(super) fn find(
                     ),
                 );
             }
-            let free_bytes = gauge(status, "store_disk_free_bytes");
+            let free_bytes = status.gauge("store_disk_free_bytes");
             if free_bytes < MIN_FREE_BYTES
                 && (failed == 0 || failed < total)
-                && gauge(status, "store_blobs") + gauge(status, "store_partial") > 0
+                && status.gauge("store_blobs") + status.gauge("store_partial") > 0
             {
                 report(
                     Severity::Error,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
-use velo_core::velod::{gauge, store_free_bytes};
+use velo_core::velod::store_free_bytes;
 use velo_git::RepositoryName;
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_peers::payloads::RepositoryRequest;
@@ -132,7 +132,7 @@ impl Budget {
             return Some(self.configured_bytes);
         }
         let status = self.cluster.peers().velod.status().await.ok()?;
-        Some((gauge(&status, "store_used_bytes") + store_free_bytes(&status)) / STORE_DIVISOR)
+        Some((status.gauge("store_used_bytes") + store_free_bytes(&status)) / STORE_DIVISOR)
     }
 
     /// Removes the unused ones of these mirrors until the others fit.

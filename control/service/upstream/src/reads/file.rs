@@ -166,7 +166,7 @@ impl FileRead {
         // The reader has kept its file open since before the wait. If that is this file, it was current throughout.
         let (file, _, size_bytes, is_complete) = match reads.velod.open(blob, true).await {
             Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => {
-                return Ok(ReadView::default());
+                return Ok(ReadView::stalled("the file in the store"));
             }
             opened => opened?,
         };

@@ -16,7 +16,7 @@ use velo_socket::Priority;
 
 use super::{PAUSE_FACTOR, Placer, SWEEP_INTERVAL, TABLE, TICK};
 use crate::replication::service::now;
-use crate::velod::{VelodError, gauge, store_available_bytes};
+use crate::velod::{VelodError, store_available_bytes};
 
 /// Time without a source after which the fetch of a replaced version is abandoned.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -238,7 +238,7 @@ impl Placer {
     /// Returns the space that earlier versions leave for the next one.
     async fn reserve_bytes(&self) -> Result<u64, VelodError> {
         let status = self.replication.velod.status().await?;
-        let store_bytes = store_available_bytes(&status).saturating_add(gauge(&status, "store_pinned_bytes"));
+        let store_bytes = store_available_bytes(&status).saturating_add(status.gauge("store_pinned_bytes"));
         Ok(self.replication.keeper.lock().largest_spare_bytes().max(store_bytes / RESERVE_DIVISOR))
     }
 

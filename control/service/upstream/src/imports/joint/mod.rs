@@ -56,8 +56,10 @@ pub(super) async fn download(
             |error: &ImportError| is_resumed || !joint.notes.peers.is_empty() || !error.is_digest_mismatch();
         let repeats = result.as_ref().is_err_and(|error| is_damage(error) && is_foreign(error));
         let is_full = matches!(&result, Err(error @ ImportError::Velod(_)) if error.failure_code() == FailureCode::Full);
-        // A draft in memory moves to a disk when it is opened again.
-        let retries = is_full && (std::mem::take(&mut may_reopen) || joint.drop_unwanted().await);
+        // Opening a draft again moves it from memory to a disk, or to a file that a caller has offered since. If that
+        // does not help, its old pieces go.
+        let retries = is_full && (may_reopen || joint.drop_unwanted().await);
+        may_reopen = !(is_full && may_reopen);
         joint.leave(&result).await;
         if !(retries || repeats && std::mem::take(&mut may_repeat)) {
             return result;
