@@ -67,7 +67,7 @@ def test_open_and_get_need_no_room_for_a_partly_read_file(small: Tuple[Node, Nod
 
 
 def test_a_mount_does_not_complete_a_damaged_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
+    if os.geteuid() != 0 or not Path("/dev/fuse").exists():
         pytest.skip("this mount needs root and /dev/fuse")
     write_shard(tmp_path / "model/model.safetensors", 8, 2 * MIB)
     running = Running(tmp_path / "node")
@@ -76,7 +76,7 @@ def test_a_mount_does_not_complete_a_damaged_file(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setenv("HF_ENDPOINT", upstream.url)
         write_shard(tmp_path / "model/model.safetensors", 8, 2 * MIB, seed=1)
         running.run("mount", "--lazy", "--no-id", "--background", "hf://org/model", str(tmp_path / "mount"))
-        stack.callback(subprocess.run, ["umount", "--lazy", tmp_path / "mount"], check=True)
+        stack.callback(subprocess.check_call, ["umount", "--lazy", str(tmp_path / "mount")])
         with pytest.raises(OSError, match="Input/output error"):
             (tmp_path / "mount/model.safetensors").read_bytes()
 

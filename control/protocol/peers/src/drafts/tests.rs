@@ -161,18 +161,21 @@ fn lost_pieces_are_downloaded_again_by_one_participant() {
     dead.drain(&mut board, start);
     let (wanted, mut have) = (PieceRanges::from_iter(std::iter::once(0..PIECES)), PieceSet::full(PIECES));
     have.remove(5);
-    let mut granted = |reader: &mut Reader, seconds| {
+    let granted = |board: &mut _, reader: &mut Reader, seconds| {
         let now = start + Duration::from_secs(seconds);
         let lost = reader.participant.lost(now, &wanted, (&have, 0), Source::Missing);
-        let reply = reader.report_with(&mut board, now, |report| report.lost = lost);
+        let reply = reader.report_with(board, now, |report| report.lost = lost);
         reader.finish_runs();
         reply.granted.into_iter().flatten().collect::<Vec<_>>()
     };
     for seconds in [0, 0] {
-        assert!(granted(&mut first, seconds).is_empty() && granted(&mut second, seconds).is_empty());
+        assert!(granted(&mut board, &mut first, seconds).is_empty());
+        assert!(granted(&mut board, &mut second, seconds).is_empty());
     }
-    assert_eq!(granted(&mut first, 1), [5]);
-    assert!(granted(&mut first, 1).is_empty() && granted(&mut second, 2).is_empty());
+    assert_eq!(granted(&mut board, &mut first, 1), [5]);
+    assert!(first.report(&mut board, start + Duration::from_secs(1)).granted.is_empty());
+    assert!(granted(&mut board, &mut second, 2).is_empty());
+    assert_eq!(granted(&mut board, &mut first, 2), [5], "its own store has dropped the piece");
 }
 
 #[test]
