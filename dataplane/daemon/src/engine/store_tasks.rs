@@ -386,7 +386,7 @@ mod tests {
     }
 
     fn opened(store: &Store, blob: BlobId, trusted_bytes: Option<u64>) -> OpenOutcome {
-        open(store, blob, StageKind::Blob, trusted_bytes, None).expect("the store works")
+        open(store, blob, (StageKind::Blob, true), trusted_bytes, None).expect("the store works")
     }
 
     #[test]
