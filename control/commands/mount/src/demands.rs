@@ -226,18 +226,15 @@ impl Demands {
         Ok(())
     }
 
-    /// Tells a partial job of a range. Returns whether the blob has such a job.
+    /// Tells a partial job of a range.
     pub(crate) fn want(
         &self,
         client: &mut Client,
         blob: BlobId,
         range: Range<u64>,
-    ) -> Result<bool, ClientError> {
+    ) -> Result<(), ClientError> {
         let is_partial = self.jobs.lock().get(&blob).is_some_and(|demand| demand.is_partial);
-        if is_partial {
-            client.want(blob, range)?;
-        }
-        Ok(is_partial)
+        if is_partial { client.want(blob, range) } else { Ok(()) }
     }
 
     /// Returns the time from which read timeouts count, if a build of the blob has postponed it.

@@ -14,9 +14,6 @@ use crate::demands::Demands;
 use crate::pattern::Plan;
 use crate::{RemoteError, RemoteFiles, RemoteRead};
 
-/// The part of the read-ahead that goes before the other pieces of a blob that is fetched whole.
-const MAX_URGENT_BYTES: u64 = 32 * PIECE_BYTES;
-
 /// Failure of one read attempt.
 #[derive(Debug)]
 pub(crate) enum ReadError {
@@ -60,20 +57,12 @@ pub(crate) fn fetch_by_id(
         blob.open(client)?;
     }
     if blob.confirmed_position(&plan.awaited).is_none() {
-        let is_partial = demands.want(client, id, plan.awaited.start..plan.ahead.end)?;
-        let urgent_end = if is_partial {
-            plan.awaited.end
-        } else {
-            plan.ahead.end.min(plan.ahead.start + MAX_URGENT_BYTES)
-        };
-        let is_missing = |result: Result<(), ClientError>| match result {
-            Err(error) if error.code() == Some(ErrorCode::TimedOut) => Ok(true),
-            result => result.map(|()| false),
-        };
-        if is_missing(client.demand(id, plan.awaited.start..urgent_end, Duration::ZERO))?
-            && is_missing(client.wait(id, plan.awaited.clone(), Duration::ZERO))?
-        {
-            demands.ensure_job(client, blob.sized_blob)?;
+        demands.want(client, id, plan.awaited.start..plan.ahead.end)?;
+        match client.demand(id, plan.awaited.clone(), Duration::ZERO) {
+            Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
+                demands.ensure_job(client, blob.sized_blob)?
+            }
+            result => result?,
         }
         confirm(client, blob, plan, timeout)?;
     }
