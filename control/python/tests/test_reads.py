@@ -135,6 +135,35 @@ def test_a_download_larger_than_the_store_must_match(is_intact: bool, monkeypatc
                 assert connection.getresponse().status == (206 if is_intact else 422)
 
 
+@pytest.mark.parametrize("is_mounted", [True, False])
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_a_large_file_must_match_in_any_order(
+    is_intact: bool, is_mounted: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.delenv("HF_ENDPOINT", raising=False)
+    path, url = tmp_path / "model/model.safetensors", "hf://org/model/model.safetensors"
+    write_shard(path, 32, 2 * MIB)
+    with Upstream(path.parent) as upstream, contextlib.ExitStack() as stack:
+        write_shard(path, 32, 2 * MIB, seed=0 if is_intact else 1)
+        running = Running(tmp_path / "node", f'[store]\ncapacity = "48MiB"\n[hub]\nupstream = "{upstream.url}"\n')
+        stack.enter_context(cluster_of([running]))
+        if is_mounted:
+            if os.geteuid() != 0 or not Path("/dev/fuse").exists():
+                pytest.skip("this mount needs root and /dev/fuse")
+            (tmp_path / "mount").mkdir()
+            running.run("mount", "--lazy", "--no-id", "--background", url, str(tmp_path / "mount"))
+            stack.callback(subprocess.check_call, ["umount", "--lazy", str(tmp_path / "mount")])
+            file = stack.enter_context((tmp_path / "mount" / path.name).open("rb"))
+        else:
+            file = stack.enter_context(velo.open(url, node=running.node))
+        with contextlib.nullcontext() if is_intact else pytest.raises(OSError if is_mounted else velo.DamagedError):
+            file.seek(32 * MIB)
+            second_half = file.read()
+            file.seek(0)
+            is_right = file.read(32 * MIB) + second_half == path.read_bytes()
+            assert is_right
+
+
 def test_a_load_waits_for_its_node_but_not_for_ever(tmp_path: Path) -> None:
     tensors = {**write_shard(tmp_path / "model/a.safetensors", 2, MIB), **write_shard(tmp_path / "model/b.safetensors", 2, MIB)}
     running = Running(tmp_path / "node")

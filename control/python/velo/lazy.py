@@ -10,7 +10,7 @@ from .contents import File, Raw
 from .errors import VeloError
 from .imports import Import
 from .node import Node
-from .planned import PlannedFile
+from .planned import PIECE_BYTES, PlannedFile
 from .progress import OnProgress
 from .reads import Reader, takes_plans
 from .transfers import DEFAULT_WAIT_S, Source
@@ -29,6 +29,9 @@ class LazyRaw(Raw):
         super().__init__(entry.size)
         self._file = PlannedFile(entry, [])
         self._run_start = self._run_end = 0
+        self._awaits_digest = listing is not None
+        self._unread_bytes = entry.size
+        self._unread_pieces = set(range(-(-entry.size // PIECE_BYTES)) if listing else ())
         self._reader: Optional[Reader] = None
         self._reader = Reader(source, tree, listing)
         self._reader.plan([self._file], reports_progress=False)
@@ -69,7 +72,14 @@ class LazyRaw(Raw):
 
     def _read(self, start: int, end: int) -> memoryview:
         assert self._reader is not None
-        return self._reader.read(start, end).memory
+        memory = self._reader.read(start, end).memory
+        self._unread_bytes -= end - start
+        self._unread_pieces.difference_update(range(start // PIECE_BYTES, -(-end // PIECE_BYTES)))
+        if self._awaits_digest and self._unread_bytes <= 0 and not self._unread_pieces:
+            self._file.whole = True
+            self._reader.confirm()
+            self._awaits_digest = False
+        return memory
 
 
 def open(

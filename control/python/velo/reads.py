@@ -102,14 +102,19 @@ class Reader:
         self._report(0)
         return file.mapped
 
-    def finish(self) -> None:
-        """Goes on to the next file. If all of a URL's file was read, waits until it has matched the server's digest."""
+    def confirm(self) -> None:
+        """Waits until the pieces that were read from the first file have matched the server's digest."""
         file = self._files[0]
-        seen = list(file.seen.items()) if file.whole else []
+        seen = list(file.seen.items())
         file.ranges.clear()
         for at in range(0, len(seen), MAX_RANGES):
             while not self._ask((0, 1), seen[at : at + MAX_RANGES]).get("verified"):
                 pause(0.002)
+
+    def finish(self) -> None:
+        """Goes on to the next file. If all of a URL's file was read, it is confirmed first."""
+        if self._files[0].whole:
+            self.confirm()
         self._files.popleft().close()
         self._next_update = 0.0
         if not self._files and self._total is not None:

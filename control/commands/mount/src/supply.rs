@@ -157,7 +157,8 @@ impl RemoteSupply {
                     *blob.key.lock() = key;
                     blob.open(client)?;
                 }
-                (None, _) if arrived.downloaded_bytes > self.downloaded_bytes => {
+                // It falls when the node drops the pieces of a file that is larger than the store.
+                (None, _) if arrived.downloaded_bytes != self.downloaded_bytes => {
                     self.downloaded_bytes = arrived.downloaded_bytes;
                     self.progressed_at = Some(Instant::now());
                 }

@@ -3,7 +3,7 @@
 //! A file that is read at length is downloaded completely, which checks its digest, if it fits the store.
 //! So is the file of a link that is about to expire.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -120,6 +120,10 @@ struct FileState {
     is_downloading: AtomicBool,
     /// The verified file, or the reason why it is damaged.
     whole: OnceLock<Result<ObjectId, String>>,
+    /// The hashes of the pieces that were read from a file that is larger than the store.
+    seen: Mutex<BTreeMap<u64, String>>,
+    /// Whether the node has confirmed them with the server's digest.
+    has_matched: AtomicBool,
 }
 
 /// The files of one listing of a URL.
@@ -259,7 +263,7 @@ impl RemoteFiles for UrlFiles {
     fn read(self: Arc<Self>, file: SizedBlob, read_bytes: u64) -> Box<dyn RemoteRead> {
         // Process ids repeat among containers.
         let name = format!("mount-{:x}", RandomState::new().hash_one(file.blob));
-        Box::new(UrlRead { files: self, file, read_bytes, name })
+        Box::new(UrlRead { files: self, file, read_bytes, name, next_unconfirmed: 0 })
     }
 }
 
@@ -269,6 +273,8 @@ struct UrlRead {
     file: SizedBlob,
     read_bytes: u64,
     name: String,
+    /// The first seen piece that this read has not had confirmed.
+    next_unconfirmed: u64,
 }
 
 impl UrlRead {
@@ -278,6 +284,13 @@ impl UrlRead {
             .client()
             .with_timeout(Some(PLAN_TIMEOUT))
             .send(routes::PlanRead::request(&self.name, plan))?)
+    }
+
+    /// Returns the next pieces that the read which completes a file must have confirmed.
+    fn unconfirmed(&self, state: &FileState) -> Vec<(u64, String)> {
+        let seen = state.seen.lock();
+        let next = seen.range(self.next_unconfirmed..).take(velo_api::MAX_PLANNED_RANGES);
+        next.map(|(index, value)| (*index, value.clone())).collect()
     }
 
     fn start_download(&self) {
@@ -297,6 +310,13 @@ impl UrlRead {
 
 impl RemoteRead for UrlRead {
     fn advance(&mut self, ranges: &[Range<u64>], is_whole: bool) -> Result<Arrived, RemoteError> {
+        let state = self
+            .files
+            .states
+            .get(&self.file.blob)
+            .ok_or_else(|| RemoteError::Permanent(CHANGED.to_owned()))?;
+        let has_matched = state.has_matched.load(Ordering::Relaxed);
+        let unconfirmed = if is_whole && !has_matched { self.unconfirmed(state) } else { Vec::new() };
         let view = self.files.request(|listed| {
             let files = vec![PlannedRead {
                 id: self.file.blob.to_hex(),
@@ -304,7 +324,7 @@ impl RemoteRead for UrlRead {
                 size_bytes: Some(self.file.size_bytes),
                 ranges: ranges.iter().map(|range| (range.start, range.end)).collect(),
                 whole: is_whole,
-                ..PlannedRead::default()
+                seen: unconfirmed.clone(),
             }];
             self.send(
                 listed,
@@ -330,6 +350,28 @@ impl RemoteRead for UrlRead {
                 cause
             }));
         }
+        if let Some((last, _)) = unconfirmed.last() {
+            if view.verified {
+                self.next_unconfirmed = last + 1;
+                state.has_matched.fetch_or(self.unconfirmed(state).is_empty(), Ordering::Relaxed);
+            }
+            return Ok(Arrived {
+                file: None,
+                ready: Vec::new(),
+                downloaded_bytes: view.downloaded_bytes,
+                awaits_digest: true,
+            });
+        }
+        if view.oversized {
+            let mut seen = state.seen.lock();
+            if view
+                .values
+                .iter()
+                .any(|(index, value)| seen.entry(*index).or_insert_with(|| value.clone()) != value)
+            {
+                return Err(RemoteError::Permanent(CHANGED.to_owned()));
+            }
+        }
         if self.read_bytes >= WHOLE_FILE_AFTER_BYTES && !view.oversized {
             self.start_download();
         }
@@ -337,8 +379,7 @@ impl RemoteRead for UrlRead {
             file: view.key.and_then(|key| key.parse::<ObjectId>().ok()).map(|id| id.blob).zip(view.inode),
             ready: view.ready.into_iter().map(|(start, end)| start..end).collect(),
             downloaded_bytes: view.downloaded_bytes,
-            // The digest of a file that does not fit follows the reads, and fails the last one.
-            awaits_digest: !view.verified && !view.oversized,
+            awaits_digest: !view.verified && !has_matched,
         })
     }
 }
