@@ -187,7 +187,7 @@ impl Git {
     }
 
     /// Returns whether `ancestor` is reachable from `commit`.
-    fn is_descendant(&self, commit: Oid, ancestor: Oid) -> bool {
+    pub fn is_descendant(&self, commit: Oid, ancestor: Oid) -> bool {
         self.run(&["merge-base", "--is-ancestor", &ancestor.to_string(), &commit.to_string()], Input::Nothing)
             .is_ok()
     }

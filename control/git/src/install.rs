@@ -16,6 +16,7 @@ use velo_object::{BlobId, OutboardBuilder, PIECE_BYTES, SizedBlob, chaining_valu
 use crate::error::io_error;
 use crate::git::copy_range;
 use crate::hook::{INCLUDE, install_staged_hooks};
+use crate::unreachable::KEEP_SETTING;
 use crate::{
     FileBlob, Git, GitError, HookNode, LfsStore, ObjectFormat, ObjectStore, Oid, PACK_FILES, Snapshot,
 };
@@ -274,7 +275,7 @@ fn write_skeleton(repository: &Path, snapshot: &Snapshot) -> Result<(), GitError
     let files = [
         ("packed-refs", format!("# pack-refs with: sorted \n{refs}")),
         ("HEAD", format!("ref: {head}\n")),
-        ("config", core + &extensions + INCLUDE),
+        ("config", core + &extensions + KEEP_SETTING + INCLUDE),
     ];
     for (name, text) in files {
         let path = repository.join(name);

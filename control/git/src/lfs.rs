@@ -96,6 +96,17 @@ impl<'a> LfsStore<'a> {
     /// # Errors
     /// [`GitError`].
     pub fn open_between(&self, wanted: &[Oid], excluded: &[Oid]) -> Result<Vec<StoredFile>, GitError> {
+        self.needed_between(wanted, excluded)?
+            .into_iter()
+            .filter_map(|oid| self.open(oid).transpose())
+            .collect()
+    }
+
+    /// Like [`Self::open_between`], but returns the sorted ids, also of missing files.
+    ///
+    /// # Errors
+    /// [`GitError`].
+    pub fn needed_between(&self, wanted: &[Oid], excluded: &[Oid]) -> Result<Vec<LfsOid>, GitError> {
         if wanted.is_empty() || !self.dir.is_dir() {
             return Ok(Vec::new());
         }
@@ -115,7 +126,19 @@ impl<'a> LfsStore<'a> {
         }
         oids.sort();
         oids.dedup();
-        oids.into_iter().filter_map(|oid| self.open(oid).transpose()).collect()
+        Ok(oids)
+    }
+
+    /// Deletes a file if it exists.
+    ///
+    /// # Errors
+    /// [`GitError::Io`].
+    pub fn remove(&self, oid: LfsOid) -> Result<(), GitError> {
+        let path = self.path(oid);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&path)(error)),
+            _ => Ok(()),
+        }
     }
 
     /// Lists all files.

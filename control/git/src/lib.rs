@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod apply;
+mod broken;
 mod commit;
 mod error;
 mod fingerprint;
@@ -26,9 +27,12 @@ mod refs;
 mod relay;
 mod remote;
 mod smart_http;
+mod stamp;
 mod transaction;
+mod unreachable;
 
 pub use apply::{Applied, CONFLICTS, DesiredRefs};
+pub use broken::remove_broken_refs;
 pub use commit::{BlobReader, CommitFile, CommitFiles};
 pub use error::GitError;
 pub use fingerprint::Fingerprint;
@@ -46,4 +50,6 @@ pub use receive::{TransactionObserver, receive};
 pub use refs::{encode_hook_input, is_reserved, symbolic_refs, with_symbolic};
 pub use remote::{RemoteRefs, RemoteUrl, move_credentials, store_credentials};
 pub use smart_http::{common_capabilities, ls_refs_request, parse_listing};
+pub use stamp::Stamp;
+pub use unreachable::{erase_unreachable, keep_unreachable};
 pub use velo_peers::repository::*;

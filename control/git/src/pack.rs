@@ -83,6 +83,12 @@ impl<'a> ObjectStore<'a> {
         Ok(String::from_utf8_lossy(&output).lines().filter_map(|line| line.parse().ok()).collect())
     }
 
+    /// Returns whether all objects exist that `tips` reach. It trusts no ref, and so walks the whole history.
+    pub fn has_history(&self, tips: &[Oid]) -> bool {
+        let command = ["-c", "core.commitGraph=false", "rev-list", "--objects", "--stdin", "--quiet"];
+        tips.is_empty() || self.git.run(&command, Input::Bytes(&revision_input(tips, &[]))).is_ok()
+    }
+
     /// Writes the commit graph and the reachability bitmap, with which Git builds packs without walking the history.
     /// Does nothing if no pack is newer than the bitmap.
     ///

@@ -84,7 +84,7 @@ fn kept(node: &Node) -> Option<usize> {
 }
 
 /// Upgrades the last release to this tree.
-fn upgrade_in_order(order: [usize; NODES]) {
+fn upgrade_in_order(order: [usize; NODES], acknowledgement: &str) {
     let Some(executable) = last_executable() else { return };
     if !has_program("git") {
         return skip("mixed clusters: git is missing");
@@ -99,7 +99,7 @@ fn upgrade_in_order(order: [usize; NODES]) {
     let (origin, mut author) = (scratch.join("origin.git"), Author::new(&scratch.join("work.git"), 1));
     author.write("main", 20);
     git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
-    cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", REPOSITORY]);
+    cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", REPOSITORY, "--ack", acknowledgement]);
     let replica = |node: &Node| node.dir.join(format!("data/repositories/{REPOSITORY}.git"));
     let copies: Vec<PathBuf> = cluster.nodes.iter().map(replica).collect();
     wait_until("replicas begin", || copies.iter().all(|copy| copy.is_dir() && refs(copy) == refs(&origin)));
@@ -167,12 +167,13 @@ fn upgrade_in_order(order: [usize; NODES]) {
 
 #[test]
 fn a_cluster_is_upgraded_while_it_works_the_authority_first() {
-    upgrade_in_order([0, 1, 2]);
+    upgrade_in_order([0, 1, 2], "quorum");
 }
 
 #[test]
 fn a_cluster_is_upgraded_while_it_works_the_authority_last() {
-    upgrade_in_order([2, 1, 0]);
+    upgrade_in_order([2, 1, 0], "local");
+    upgrade_in_order([2, 1, 0], "quorum");
 }
 
 #[test]

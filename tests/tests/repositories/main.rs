@@ -1,9 +1,11 @@
 //! Git repositories on real nodes.
 
 mod failures;
+mod history;
 mod jobs;
 mod mirrors;
 mod primaries;
 mod pushes;
+mod quorum;
 mod serving;
 mod work;

@@ -7,16 +7,16 @@ use velo_tests::repository::{Author, assert_same_repository, git, refs, try_git}
 use velo_tests::services::etcd;
 use velo_tests::{Cluster, Node, Settings, text, wait_until};
 
-fn copy(node: &Node) -> PathBuf {
+pub fn copy(node: &Node) -> PathBuf {
     node.dir.join("data/repositories/project.git")
 }
 
-fn stderr(output: &Output) -> String {
+pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// A node in each of these zones.
-fn cluster(zones: &[&str], extra: &str) -> Cluster {
+pub fn cluster(zones: &[&str], extra: &str) -> Cluster {
     let settings = |zone: &&str| Settings {
         extra: extra.to_owned(),
         environment: vec![("VELO_NODE_ZONE", (*zone).to_owned())],
@@ -29,7 +29,7 @@ fn cluster(zones: &[&str], extra: &str) -> Cluster {
 }
 
 /// Adds a repository on the first node and waits for its replicas. Returns its path and an author.
-fn begin(cluster: &Cluster, add: &[&str]) -> (PathBuf, Author) {
+pub fn begin(cluster: &Cluster, add: &[&str]) -> (PathBuf, Author) {
     let origin = cluster.path("origin.git");
     let mut author = Author::new(&cluster.path("work.git"), 5);
     author.write("main", 10);
@@ -104,6 +104,58 @@ fn a_push_waits_for_its_acknowledgement_level() {
         wait_until("all converge", || refs(&copy(node)) == refs(&origin));
         assert_same_repository(&origin, &copy(node));
     }
+}
+
+/// Waits until so many copies count for the quorum.
+pub fn wait_for_recorded(node: &Node, count: usize) {
+    wait_until("the replicas are recorded", || {
+        let status = node.json(&["repo", "status", "project"]);
+        let copies = status["repository"]["copies"].as_array().expect("a list");
+        copies.iter().filter(|copy| copy["counts"] == true).count() == count
+    });
+}
+
+#[test]
+fn only_a_decision_changes_the_replicas_that_count() {
+    let mut cluster = cluster(&["a", "b", "c", "d"], "");
+    let (origin, mut author) = begin(&cluster, &["--ack", "quorum"]);
+    let mut push = |to: &std::path::Path| {
+        author.write("main", 1);
+        try_git(author.dir(), &["push", "--quiet", text(to), "main"])
+    };
+    wait_for_recorded(&cluster.nodes[0], 4);
+    cluster.nodes[3].ok(&["drain", "--move", "--for-good"]);
+    cluster.nodes[3].stop();
+    wait_for_recorded(&cluster.nodes[0], 3);
+    cluster.nodes[1].stop();
+    assert!(push(&origin).status.success());
+    let acknowledged = refs(&origin);
+
+    // The replica that takes over has missed the push.
+    cluster.nodes[0].stop();
+    cluster.nodes[1].up(&[]);
+    wait_until("a quorum needs no force", || {
+        cluster.nodes[1].run(&["repo", "promote", "project"]).status.success()
+    });
+    assert_eq!(refs(&copy(&cluster.nodes[1])), acknowledged);
+
+    cluster.nodes[1].stop();
+    let last = &cluster.nodes[2];
+    for kind in ["no_quorum", "no_primary"] {
+        wait_until(kind, || last.metric(&format!("velo_repository_problems{{kind=\"{kind}\"}}")) == 1);
+    }
+    assert!(!last.ok(&["repo", "status", "project"]).contains("current"));
+    let refused = last.run(&["repo", "promote", "project"]);
+    assert!(!refused.status.success() && stderr(&refused).contains("has no quorum"), "{}", stderr(&refused));
+    let forced = last.run(&["repo", "promote", "--force", "project"]);
+    assert!(
+        forced.status.success() && stderr(&forced).contains("even acknowledged ones"),
+        "{}",
+        stderr(&forced)
+    );
+    assert!(!push(&copy(last)).status.success(), "stopped zones still count");
+    last.ok(&["repo", "ack", "project", "local"]);
+    assert!(push(&copy(last)).status.success());
 }
 
 #[test]

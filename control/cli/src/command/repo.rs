@@ -2,6 +2,7 @@
 
 mod add;
 pub mod blobs;
+mod history;
 mod hook;
 mod lfs_agent;
 
@@ -78,7 +79,7 @@ pub enum Repo {
         #[arg(long)]
         stat: bool,
     },
-    /// Compare the refs on this node with the log, and check every object
+    /// Compare the refs on this node with the log, check every object, and fetch missing ones
     Verify {
         /// Name of the repository
         #[arg(value_parser = RepositoryName::from_url_path)]
@@ -89,11 +90,13 @@ pub enum Repo {
         /// Name of the repository
         #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
-        /// Promote this node even if the current primary does not answer. Pushes that only the old primary
-        /// has will be kept under refs/velo/conflict/
+        /// Promote this node without the current primary, and without a quorum. Pushes that only the other nodes
+        /// have will be kept under refs/velo/conflict/ if these return
         #[arg(long)]
         force: bool,
     },
+    #[command(flatten)]
+    History(history::History),
     /// Serve `velo://NAME` as Git's remote helper `git-remote-velo`
     #[command(hide = true)]
     RemoteHelper { remote: String, url: String },
@@ -142,6 +145,7 @@ impl Repo {
                 hook::report(Nodes::new(vec![watcher], node.output), &path, &phase, process)
             }
             Self::Add(add) => add.run(node),
+            Self::History(command) => command.run(node),
             Self::LfsAgent => lfs_agent::run(&node.control()?),
             Self::Fetch { name } => {
                 node.control()?.send_long(routes::RunRepositoryAction::request(
@@ -232,12 +236,14 @@ impl Repo {
             }
             Self::Cat { oid, repo, stat } => cat(node, &node.control()?, &oid, repo.as_ref(), stat),
             Self::Promote { name, force } => {
-                node.control()?.send_long(routes::RunRepositoryAction::request(
+                let reply = node.control()?.send_long(routes::RunRepositoryAction::request(
                     name.as_str(),
                     &RepositoryAction::Promote { force },
                 ))?;
-                node.output
-                    .result(&json!({ "ok": true }), || format!("This node is now the primary of `{name}`."))
+                reply.warnings.iter().for_each(|warning| node.output.warn(warning));
+                node.output.result(&json!({ "ok": true, "warnings": reply.warnings }), || {
+                    format!("This node is now the primary of `{name}`.")
+                })
             }
             Self::RemoteHelper { remote, url } => {
                 remote_helper::serve(node, &hook_node(node)?, &remote, &url)
@@ -327,7 +333,7 @@ fn primary_name(view: &RepositoryView) -> &str {
 fn format_copy_state(copy: &RepositoryCopyView) -> String {
     match &copy.problem {
         Some(problem) => problem.clone(),
-        None if copy.behind_ms > 0 => format!(
+        None if copy.behind_ms > 0 || copy.behind_updates > 0 => format!(
             "{} behind, for {}",
             output::count(copy.behind_updates.max(1), "update"),
             output::seconds(copy.behind_ms as f64 / 1000.0)
@@ -369,7 +375,7 @@ fn format_status(view: &RepositoryView) -> String {
     let mut text = output::table(&["node", "zone", "role", "update", "state"], &[3], &rows);
     if !view.copies.iter().any(|copy| copy.primary) && view.follows.is_none() {
         text.push_str(&format!(
-            "The primary, {}, is down or reports no copy, so pushes may fail.\nIf it is lost, run `velo repo promote --force {}` on a replica. Pushes that only the old primary has then become conflicts.\n",
+            "The primary, {}, is down or reports no copy, so pushes may fail.\nIf it is lost, run `velo repo promote {}` on a replica. It says if pushes may be lost, and then needs --force.\n",
             primary_name(view),
             view.name
         ));
@@ -382,8 +388,16 @@ fn format_status(view: &RepositoryView) -> String {
     } else if let Some(level) = view.acknowledgement {
         text.push_str(&format!("A push succeeds when {} it.\n", ack_phrase(level)));
     }
+    let recorded = view
+        .copies
+        .iter()
+        .filter(|copy| copy.counts)
+        .map(|copy| if copy.name.is_empty() { short_node_id(&copy.node) } else { &copy.name });
+    if let names @ [_, ..] = &Vec::from_iter(recorded)[..] {
+        text.push_str(&format!("These copies count for the quorum: {}.\n", names.join(", ")));
+    }
     for conflict in &view.conflicts {
-        text.push_str(&format!("Two primaries accepted pushes while they could not reach each other. The losing ones are kept as {conflict}.\n"));
+        text.push_str(&format!("A change that the current primary has not got is kept as {conflict}.\n"));
     }
     text
 }

@@ -53,6 +53,21 @@ pub enum RepositoryAction {
         /// The new level.
         level: Acknowledgement,
     },
+    /// Lists the updates in this node's history, newest first.
+    Log {
+        /// Maximum number of updates.
+        limit: u32,
+    },
+    /// Gives all refs the values that they had after an earlier update. That is a new update.
+    Revert {
+        /// The sequence number of the earlier update.
+        update: u64,
+        /// Only lists the changes.
+        #[serde(default)]
+        dry_run: bool,
+    },
+    /// Erases the objects and Git LFS files that no ref needs from all copies, with the history of updates.
+    Purge {},
     /// Makes this node keep an index of all objects.
     Index {},
     /// Checks all refs and objects on this node.
@@ -107,6 +122,36 @@ pub struct RepositoryActionReply {
     /// Number of objects indexed by the action `index`.
     #[serde(default)]
     pub objects: u64,
+    /// The updates of the action `log`. For `revert`, one entry with its changes and the number of the earlier update.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub updates: Vec<RepositoryUpdateView>,
+    /// Names of the nodes that have not confirmed the action `purge` yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unconfirmed: Vec<String>,
+}
+
+/// An update of a repository.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct RepositoryUpdateView {
+    /// Its sequence number.
+    pub update: u64,
+    /// Its time.
+    pub written_ms: u64,
+    /// Number of the refs that it changes.
+    pub changed_refs: u64,
+    /// The first 100 changes.
+    pub changes: Vec<RefChangeView>,
+}
+
+/// The change of a Git ref.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct RefChangeView {
+    /// The full name of the ref.
+    pub name: String,
+    /// Its earlier object, unless it is created.
+    pub old: Option<String>,
+    /// Its new object, unless it is deleted.
+    pub new: Option<String>,
 }
 
 /// Replication status of one copy of a repository.
@@ -120,6 +165,9 @@ pub struct RepositoryCopyView {
     pub zone: String,
     /// Whether the node is the primary.
     pub primary: bool,
+    /// Whether the copy is recorded as one that counts for a quorum.
+    #[serde(default)]
+    pub counts: bool,
     /// Sequence number of its latest update.
     pub sequence: u64,
     /// Number of updates that the node knows to be missing.

@@ -5,7 +5,9 @@ use velo_object::{BlobId, Failure};
 
 use crate::mirror::Checksum;
 use crate::readers::Key;
-use crate::repository::{Acknowledgement, LfsPointer, Position, RepositoryName, Selection};
+use crate::repository::{
+    Acknowledgement, LfsPointer, Position, Rank, RefChange, Replicas, ReplicasId, RepositoryName, Selection,
+};
 use crate::signed::Signed;
 
 /// Identifies one version of a remote file.
@@ -142,6 +144,26 @@ pub enum RepositoryRequest {
     LoadSources,
     /// Reports that a client has read an on-demand mirror.
     Used(RepositoryName),
+    /// Queries the callee's [`Progress`]. If it knows no term of this epoch, it first fetches the caller's names. This and
+    /// the following requests exist since 0.17.0.
+    Progress(RepositoryName, u64),
+    /// Like [`Self::WaitForUpdate`], but fails if the caller's epoch has ended.
+    Acknowledge(RepositoryName, u64, Position),
+    /// Delivers replicas before a term refers to them.
+    StoreReplicas(Replicas),
+    /// Requests the replicas of a term.
+    Replicas(ReplicasId),
+    /// Requests a return to an earlier update, with the callee's history and objects.
+    Revert {
+        /// The repository.
+        name: RepositoryName,
+        /// The sequence number of the update.
+        sequence: u64,
+        /// Whether the changes are only listed.
+        is_dry_run: bool,
+    },
+    /// Requests that the primary start a purge of all earlier states.
+    Purge(RepositoryName),
 }
 
 /// The response to a [`RepositoryRequest`].
@@ -161,6 +183,37 @@ pub enum RepositoryResponse {
     Busy,
     /// The request has no result.
     Done,
+    /// The state of the callee.
+    Progress(Box<Progress>),
+    /// The replicas of a term.
+    Replicas(Replicas),
+    /// The number of the refs that a return changes, and the first changes.
+    Reverted(u64, Vec<RefChange>),
+    /// The first update after a purge.
+    Purged(Rank),
+}
+
+/// The knowledge of one node about a repository.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Progress {
+    /// The status of its copy, if it has one.
+    pub copy: Option<CopyStatus>,
+    /// The epoch of the newest term that it knew before it read `applied`.
+    pub term_epoch: u64,
+    /// The last update of its copy, unless that is damaged.
+    pub applied: Option<Rank>,
+    /// The id of that update.
+    pub applied_id: Option<BlobId>,
+    /// The epoch and the version of the log's name.
+    pub head: (u64, u64),
+    /// Whether it takes the primary to be up.
+    pub sees_primary: bool,
+    /// Whether it is the primary, and a quorum has confirmed its log since its start.
+    pub is_confirmed_primary: bool,
+    /// Whether it is the primary, and has accepted pushes that are not in the log yet.
+    pub has_unlogged_pushes: bool,
+    /// The last purge that it has carried out.
+    pub purged: Option<Rank>,
 }
 
 /// The status of one node's copy of a repository.

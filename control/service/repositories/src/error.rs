@@ -39,7 +39,7 @@ pub enum RepositoryError {
         primary: String,
     },
     /// Another node is taking over.
-    #[error("`{0}` is being moved to another primary: push again in a few seconds")]
+    #[error("`{0}` is being moved to another primary, or purged: try again in a few seconds")]
     HandoverInProgress(RepositoryName),
     /// The handover did not complete in time.
     #[error("`{0}` is busy and keeps its primary: its last push did not reach this node in time; try again")]
@@ -61,7 +61,7 @@ pub enum RepositoryError {
     },
     /// Too few nodes acknowledged a push.
     #[error(
-        "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {zones}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
+        "`{name}` accepts a push only when {} has it, but within {} s too few nodes confirmed it in these zones: {zones}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
         match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, timeout.as_secs()
     )]
     Unacknowledged {
@@ -74,6 +74,33 @@ pub enum RepositoryError {
         /// The time that the push has waited.
         timeout: Duration,
     },
+    /// The replicas that respond may all lack an acknowledged push.
+    #[error(
+        "`{name}` has no quorum, because these replicas do not respond or have no intact copy: {missing}. Start them, or run `velo repo promote --force {name}` and risk the pushes that only they have"
+    )]
+    NoQuorum {
+        /// The repository.
+        name: RepositoryName,
+        /// The names of the other replicas.
+        missing: String,
+    },
+    /// An earlier state is not available.
+    #[error(
+        "`{name}` cannot return to update {sequence}, because {reason}: `velo repo log {name}` lists the updates"
+    )]
+    NoUpdate {
+        /// The repository.
+        name: RepositoryName,
+        /// The sequence number of the update.
+        sequence: u64,
+        /// The cause.
+        reason: &'static str,
+    },
+    /// The voters cannot decide.
+    #[error(
+        "the primary and the replicas of `{0}` cannot be recorded, because no majority of the voters responds: start the nodes that `velo ref voters` lists, or continue without them with `velo repo promote --force {0}` and `velo repo ack {0} local`"
+    )]
+    NoVoters(RepositoryName),
     /// A request to a forge failed.
     #[error("{0}")]
     Forge(String),
@@ -131,13 +158,17 @@ pub enum RepositoryError {
 impl From<RepositoryError> for Failure {
     fn from(error: RepositoryError) -> Self {
         let code = match &error {
-            RepositoryError::NotFound(_) | RepositoryError::NoLocalCopy(_) => FailureCode::NotFound,
+            RepositoryError::NotFound(_)
+            | RepositoryError::NoLocalCopy(_)
+            | RepositoryError::NoUpdate { .. } => FailureCode::NotFound,
             RepositoryError::AlreadyExists { .. }
             | RepositoryError::NotPrimary { .. }
             | RepositoryError::HandoverInProgress(_)
             | RepositoryError::Refused(_) => FailureCode::Conflict,
             RepositoryError::Busy(_) => FailureCode::Busy,
             RepositoryError::PrimaryUnreachable { .. }
+            | RepositoryError::NoQuorum { .. }
+            | RepositoryError::NoVoters(_)
             | RepositoryError::Unacknowledged { .. }
             | RepositoryError::Missing { .. }
             | RepositoryError::Etcd(_)
@@ -157,14 +188,16 @@ impl From<RepositoryError> for ApiError {
             RepositoryError::Velod(error) => return error.into(),
             RepositoryError::Change(error) => return error.into(),
             RepositoryError::Read(error) => return error.into(),
-            RepositoryError::NotFound(_) | RepositoryError::NoLocalCopy(_) => {
-                (StatusCode::NOT_FOUND, "not_found")
-            }
+            RepositoryError::NotFound(_)
+            | RepositoryError::NoLocalCopy(_)
+            | RepositoryError::NoUpdate { .. } => (StatusCode::NOT_FOUND, "not_found"),
             RepositoryError::AlreadyExists { .. }
             | RepositoryError::NotPrimary { .. }
             | RepositoryError::HandoverInProgress(_)
             | RepositoryError::Busy(_) => (StatusCode::CONFLICT, "conflict"),
             RepositoryError::PrimaryUnreachable { .. }
+            | RepositoryError::NoQuorum { .. }
+            | RepositoryError::NoVoters(_)
             | RepositoryError::Missing { .. }
             | RepositoryError::Forge(_)
             | RepositoryError::Etcd(_) => (StatusCode::BAD_GATEWAY, "unreachable"),

@@ -1,110 +1,220 @@
-//! Automatic failover (`repositories.failover_after_s`). The node with the newest copy among those that
-//! answer becomes the primary. It must reach more than half of all members, so that after a network partition
-//! at most one side continues. A damaged copy counts as empty.
+//! Watches the primaries. It starts a failover (`repositories.failover_after_s`), and a primary's review of its term.
 //!
-//! Mirrors always fail over, and need no majority: two primaries would only fetch the same refs twice.
+//! The rules here only avoid needless elections. The voters or etcd decide, and the election keeps the pushes.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::task::JoinHandle;
 use velo_core::cluster::Cluster;
-use velo_object::NodeId;
-use velo_object::plural;
-use velo_peers::membership::{Liveness, Tenure};
+use velo_git::RepositoryName;
+use velo_peers::membership::Tenure;
 use velo_runtime::task::catch_panic;
 
 use super::error::RepositoryError;
-use super::heads::Head;
-use super::registry::LocalRepository;
-use super::status::StatusReporter;
+use super::heads::{Head, Heads};
+use super::quorum::Quorums;
+use super::registry::{LocalRepository, Registry};
+use super::replicas::ReplicaStore;
+use super::survey::Survey;
 use super::takeover::{TakeoverMode, Takeovers};
 
-/// Time for which the primary of a mirror must be down.
+const TICK: Duration = Duration::from_millis(500);
+/// Time for which the primary of a mirror must be down. Mirrors always fail over.
 const MIRROR_DELAY: Duration = Duration::from_secs(3);
+/// Time that a node gets for its takeover, before the next one tries.
+const TURN: Duration = Duration::from_secs(10);
+/// An attempt is repeated after this share of the time for which the work has been due, within [`TURN`].
+const RETRY_SHARE: u32 = 8;
+
+/// The work that is due for a repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Work {
+    FailOver,
+    /// An election has stopped this primary, and its winner has not taken over.
+    Resume,
+    Review,
+    FetchReplicas,
+}
+
+/// The attempts at one piece of work.
+struct Attempts {
+    /// The work, and the epochs of the log and of the term.
+    subject: (Work, u64, u64),
+    due_at: Instant,
+    next_at: Instant,
+    running: Option<JoinHandle<()>>,
+}
 
 /// Promotes this node when a primary stays down.
 pub(super) struct Failover {
-    pub(super) node: NodeId,
     /// Time for which a primary must be down. Zero disables failover.
     pub(super) delay: Duration,
     pub(super) cluster: Arc<Cluster>,
-    pub(super) status: Arc<StatusReporter>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) replicas: Arc<ReplicaStore>,
+    pub(super) survey: Arc<Survey>,
+    pub(super) quorums: Arc<Quorums>,
     pub(super) takeovers: Arc<Takeovers>,
     /// Limits concurrent attempts, because one failed node can be the primary of thousands of mirrors.
     pub(super) permits: tokio::sync::Semaphore,
 }
 
 impl Failover {
-    /// Tracks how long the primary has been down, and starts a failover after the configured delay.
-    pub(super) fn monitor_primary(self: &Arc<Self>, repository: &Arc<LocalRepository>, head: Head) {
-        let delay = if repository.name.is_mirror() { MIRROR_DELAY } else { self.delay };
-        if delay.is_zero() || head.primary == self.node {
-            return;
-        }
-        let primary_down = {
-            let roster = self.cluster.roster();
-            let entry = roster.get(&head.primary);
-            entry.is_none_or(|entry| entry.member.record.left || entry.liveness == Liveness::Down)
-        };
-        let mut state = repository.state.lock();
-        if !primary_down {
-            state.primary_down_since = None;
-            return;
-        }
-        if state.primary_down_since.get_or_insert_with(Instant::now).elapsed() < delay {
-            return;
-        }
-        // An earlier attempt may still be running `git fsck`.
-        if std::mem::replace(&mut state.taking_over, true) {
-            return;
-        }
-        // A failed attempt is repeated after the same delay.
-        state.primary_down_since = Some(Instant::now());
-        drop(state);
-        let (this, repository) = (Arc::clone(self), Arc::clone(repository));
-        velo_runtime::spawn(async move {
-            let _permit = this.permits.acquire().await;
-            if let Ok(Err(error)) = catch_panic(Box::pin(this.fail_over(&repository, head.primary))).await {
-                tracing::warn!(repository = %repository.name, %error, "the primary is down, and this node does not take over");
+    /// Never returns.
+    pub(super) async fn watch_loop(self: Arc<Self>) {
+        let mut attempts = HashMap::<RepositoryName, Attempts>::new();
+        loop {
+            let mut previous = std::mem::take(&mut attempts);
+            for (name, head) in self.heads.all() {
+                let Some(repository) = self.registry.find(&name) else { continue };
+                attempts.extend(
+                    self.schedule(&repository, head, previous.remove(&name)).map(|next| (name, next)),
+                );
             }
-            repository.state.lock().taking_over = false;
-        });
+            tokio::time::sleep(TICK).await;
+        }
     }
 
-    async fn fail_over(
-        &self,
-        repository: &LocalRepository,
-        old_primary: NodeId,
-    ) -> Result<(), RepositoryError> {
-        let (active, members) = {
-            let roster = self.cluster.roster();
-            let members = || {
-                roster.iter().filter(|entry| !entry.member.record.left && !entry.member.record.is_ephemeral())
-            };
-            (members().filter(|entry| self.cluster.is_active(entry)).count(), members().count())
+    fn due_work(&self, repository: &LocalRepository, head: Head) -> Option<Work> {
+        let name = &repository.name;
+        let is_primary = head.primary == self.cluster.node;
+        let is_down = !is_primary && !self.heads.is_up(head.primary);
+        let down_since = {
+            let mut state = repository.state.lock();
+            state.primary_down_since = is_down.then(|| state.primary_down_since.unwrap_or_else(Instant::now));
+            state.primary_down_since
         };
-        if active * 2 <= members && !repository.name.is_mirror() {
-            return Err(RepositoryError::Refused(format!(
-                "only {active} of {members} members {} reachable, which is not a majority",
-                plural::agree(active as u64, "is", "are")
+        let delay = if name.is_mirror() { MIRROR_DELAY } else { self.delay };
+        if !delay.is_zero()
+            && down_since.is_some_and(|since| since.elapsed() >= delay)
+            && repository.git.dir().is_dir()
+        {
+            Some(Work::FailOver)
+        } else if name.is_mirror() {
+            None
+        } else if !is_primary {
+            (self.heads.term(name).0.replicas.is_some() && self.replicas.cached(name).is_none())
+                .then_some(Work::FetchReplicas)
+        } else if repository.needs_quorum() && self.quorums.is_replaced(repository, head) {
+            Some(Work::Resume)
+        } else {
+            self.quorums.needs_review(repository, head).then_some(Work::Review)
+        }
+    }
+
+    fn schedule(
+        self: &Arc<Self>,
+        repository: &Arc<LocalRepository>,
+        head: Head,
+        previous: Option<Attempts>,
+    ) -> Option<Attempts> {
+        let work = self.due_work(repository, head);
+        if previous
+            .as_ref()
+            .and_then(|attempts| attempts.running.as_ref())
+            .is_some_and(|task| !task.is_finished())
+        {
+            return previous;
+        }
+        let Some(work) = work else {
+            repository.state.lock().term_problem = None;
+            return None;
+        };
+        let (term, _) = self.heads.term(&repository.name);
+        let subject = (work, head.epoch, term.epoch);
+        let now = Instant::now();
+        let mut attempts = previous.filter(|attempts| attempts.subject == subject).unwrap_or_else(|| {
+            // The winner of an election gets its turn. If it has failed itself, the next node gets one first.
+            let has_winner = matches!(work, Work::FailOver | Work::Resume) && term.epoch > head.epoch;
+            let turns = u32::from(has_winner) + u32::from(has_winner && term.is_of(self.cluster.node));
+            Attempts { subject, due_at: now, next_at: now + TURN * turns, running: None }
+        });
+        if now >= attempts.next_at {
+            let waited = now - attempts.due_at;
+            attempts.next_at = now + TURN.min(waited / RETRY_SHARE);
+            attempts.running = Some(velo_runtime::spawn(Arc::clone(self).attempt(
+                Arc::clone(repository),
+                head,
+                work,
+                waited,
             )));
         }
-        let status = self.status.repository_status(&repository.name).await?;
-        if status.primary != old_primary {
-            return Ok(());
-        }
-        let copies = status.copies.into_iter();
-        let copies = copies.filter(|(node, _)| *node != old_primary);
-        let stays = |node| self.cluster.tenure_of(&node) != Tenure::Leaving;
-        let copies =
-            copies.filter_map(|(node, copy)| Some((copy.ok()?.sequence, stays(node), Reverse(node))));
-        match copies.max() {
-            Some((sequence, _, Reverse(node))) if node == self.node && sequence > 0 => {
-                self.takeovers.promote_repository(&repository.name, TakeoverMode::Failover).await
+        Some(attempts)
+    }
+
+    async fn attempt(
+        self: Arc<Self>,
+        repository: Arc<LocalRepository>,
+        head: Head,
+        work: Work,
+        waited: Duration,
+    ) {
+        let name = &repository.name;
+        let _permit = self.permits.acquire().await;
+        let run = async {
+            let takes_over = match work {
+                Work::FailOver => self.has_turn(&repository, head, waited).await?,
+                Work::Resume => true,
+                Work::Review => match self.quorums.review(&repository).await {
+                    // This primary was restored from a snapshot, and no replica has got its last update.
+                    Err(RepositoryError::Missing { .. }) if !repository.state.lock().is_confirmed => true,
+                    reviewed => return reviewed,
+                },
+                Work::FetchReplicas => {
+                    return self
+                        .replicas
+                        .resolve(&repository, head.primary, self.heads.term(name).0.replicas)
+                        .await
+                        .map(drop);
+                }
+            };
+            if takes_over && self.heads.get(name)?.epoch == head.epoch {
+                self.takeovers.promote_repository(name, TakeoverMode::Failover).await?;
             }
-            // Another node has a better copy, or none has a usable one.
-            _ => Ok(()),
+            Ok(())
+        };
+        let problem =
+            catch_panic(Box::pin(run)).await.ok().and_then(Result::err).map(|error| error.to_string());
+        let previous = std::mem::replace(&mut repository.state.lock().term_problem, problem.clone());
+        if let Some(error) = problem.filter(|problem| previous.as_ref() != Some(problem)) {
+            tracing::warn!(repository = %name, error, ?work, "cannot change the primary or the replicas of a repository; retrying");
         }
+    }
+
+    /// Returns whether the other nodes miss the primary too, and none of them should take over first.
+    async fn has_turn(
+        &self,
+        repository: &LocalRepository,
+        head: Head,
+        waited: Duration,
+    ) -> Result<bool, RepositoryError> {
+        let name = &repository.name;
+        let own = self.cluster.node;
+        let term = self.heads.term(name);
+        let needs_quorum = self.takeovers.elections.needs_quorum(repository);
+        let nodes = match term.0.replicas.filter(|_| needs_quorum) {
+            Some(id) => Vec::from_iter(self.replicas.get(id).await?.nodes()),
+            None => self.cluster.reachable_members().into_iter().chain([own]).collect(),
+        };
+        if !nodes.contains(&own) {
+            return Ok(false);
+        }
+        let responses = self.survey.catch_up(name, nodes, 0).await?;
+        if responses.values().any(|progress| progress.sees_primary) || self.heads.term(name) != term {
+            return Ok(false);
+        }
+        let stays = |node| self.cluster.tenure_of(&node) != Tenure::Leaving;
+        let copies = responses.iter().filter(|(node, _)| **node != head.primary);
+        let mut copies = Vec::from_iter(
+            copies.filter_map(|(node, progress)| Some((Reverse((progress.applied?, stays(*node))), *node))),
+        );
+        copies.sort();
+        // Only an election with a quorum makes an older copy catch up.
+        let turn = if needs_quorum { (waited.as_secs() / TURN.as_secs()) as usize } else { 0 };
+        Ok(copies.iter().take(turn + 1).any(|(_, node)| *node == own))
     }
 }

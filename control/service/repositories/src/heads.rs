@@ -1,5 +1,5 @@
 //! The heads of the logs: the newest update and the primary of each repository, as recorded in the names and,
-//! if configured, in etcd.
+//! if configured, in etcd. The names also have the decisions of the voters about each repository.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,12 +8,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::time::Instant;
 use velo_core::cluster::Cluster;
-use velo_core::names::WriteNames;
+use velo_core::names::{ChangeError, WriteNames};
 use velo_core::peers::PeerError;
 use velo_core::sync::AntiEntropy;
-use velo_git::RepositoryName;
+use velo_git::{Decision, Rank, RepositoryName, Term};
+use velo_object::compat::Release;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_peers::refs::{Change, CheckedRef, REPOSITORIES};
+use velo_peers::refs::{Change, CheckedRef, REPOSITORIES, RefError};
 
 use super::error::RepositoryError;
 use super::etcd::Etcd;
@@ -181,15 +182,18 @@ impl Heads {
         self.names.write_ref(&change).await?.map(drop).map_err(|writer| self.not_primary(name, writer))
     }
 
-    /// Starts a new epoch with this node as primary and `update` as head, if the name is at `version`.
+    /// Starts a new epoch with this node as primary and `update` as head, if the name is still at `head`.
     pub(super) async fn take_over(
         &self,
         name: &RepositoryName,
         update: BlobId,
-        version: u64,
+        head: Head,
+        elected_epoch: Option<u64>,
     ) -> Result<(), RepositoryError> {
-        let change = Change { name: name.log_name(), id: Some(blob(update)), expect: Some(version) };
-        Ok(self.names.take_over_ref(&change).await?)
+        let change = Change { name: name.log_name(), id: Some(blob(update)), expect: Some(head.version) };
+        let epoch =
+            elected_epoch.unwrap_or_else(|| head.epoch.max(self.term(name).0.epoch).saturating_add(1));
+        Ok(self.names.take_over_ref(&change, Some(epoch)).await?)
     }
 
     /// Removes a repository from replication. The primary keeps its copy; replicas are deleted.
@@ -204,7 +208,92 @@ impl Heads {
             etcd.delete(name).await?;
         }
         self.names.changed().notify_one();
+        self.remove_decisions(name).await
+    }
+
+    /// Returns the value and the version of a decision.
+    fn decision(&self, name: &RepositoryName, subject: Decision) -> Option<(BlobId, u64)> {
+        let refs = self.names.refs();
+        let record = &refs.live(&subject.name(name))?.current;
+        Some((record.id()?.blob, record.value().version))
+    }
+
+    /// Returns the newest term that this node knows, with the version of its name. Both are zero before the first one.
+    pub(super) fn term(&self, name: &RepositoryName) -> (Term, u64) {
+        self.decision(name, Decision::Term)
+            .map(|(id, version)| (Term::decode(id), version))
+            .unwrap_or_default()
+    }
+
+    /// Has the voters replace the term with this version.
+    pub(super) async fn decide_term(
+        &self,
+        name: &RepositoryName,
+        term: Term,
+        version: u64,
+    ) -> Result<(), RepositoryError> {
+        let change =
+            Change { name: Decision::Term.name(name), id: Some(blob(term.encode())), expect: Some(version) };
+        match self.names.decide_ref(change).await {
+            Ok(_) => Ok(()),
+            Err(ChangeError::Ref(RefError::Conflict { .. })) => {
+                Err(RepositoryError::HandoverInProgress(name.clone()))
+            }
+            Err(ChangeError::Unavailable(_)) => Err(RepositoryError::NoVoters(name.clone())),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the first update after the last purge.
+    pub(super) fn last_purge(&self, name: &RepositoryName) -> Option<Rank> {
+        self.decision(name, Decision::Purge).map(|(id, _)| Rank::decode(id))
+    }
+
+    /// Orders all copies to erase the states before an update.
+    pub(super) async fn order_purge(
+        &self,
+        name: &RepositoryName,
+        first: Rank,
+    ) -> Result<(), RepositoryError> {
+        self.names
+            .change_ref(Change {
+                name: Decision::Purge.name(name),
+                id: Some(blob(first.encode())),
+                expect: None,
+            })
+            .await?;
         Ok(())
+    }
+
+    /// Removes the decisions about a repository, so that they do not apply to a later one of the same name.
+    pub(super) async fn remove_decisions(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        for subject in [Decision::Term, Decision::Purge] {
+            if self.decision(name, subject).is_some() {
+                self.names.change_ref(Change { name: subject.name(name), id: None, expect: None }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether gossip takes a node to be up.
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
+        self.cluster.roster().get(&node).is_some_and(|entry| self.cluster.is_active(entry))
+    }
+
+    /// Returns whether a node runs 0.16.0, which knows no terms.
+    pub(super) fn lacks_terms(&self, node: NodeId) -> bool {
+        self.cluster
+            .roster()
+            .get(&node)
+            .is_some_and(|entry| !entry.member.record.runs_at_least(Release(0, 17)))
+    }
+
+    /// Lists the names of nodes for a message.
+    pub(super) fn list_nodes(&self, nodes: impl Iterator<Item = NodeId>) -> String {
+        let name = |node: NodeId| {
+            format!("{} ({})", self.cluster.name_of(&node), node.short()).trim_start().to_owned()
+        };
+        Vec::from_iter(nodes.map(name)).join(", ")
     }
 
     pub(super) fn etcd(&self) -> Option<&Etcd> {

@@ -68,6 +68,7 @@ impl Hooks {
             }
             if is_replica {
                 velo_git::move_credentials(&git)?;
+                velo_git::keep_unreachable(&git)?;
             }
             install_hook(&git, &node, &name).map(|changed| (changed, git))
         });

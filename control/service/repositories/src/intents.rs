@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use velo_git::Oid;
+use velo_git::{Oid, RepositoryName};
 use velo_object::BlobId;
 use velo_runtime::now_ms;
+
+use super::error::RepositoryError;
 
 /// Time after which a process in another PID namespace is assumed dead.
 const UNKNOWN_PROCESS_TIMEOUT: Duration = Duration::from_secs(600);
@@ -33,6 +35,9 @@ pub(super) struct Intent {
     /// Whether it may be logged before Git applies it.
     #[serde(skip)]
     pub(super) logged: bool,
+    /// Whether this process runs it instead of a hook.
+    #[serde(skip)]
+    pub(super) is_in_process: bool,
 }
 
 impl Intent {
@@ -44,6 +49,7 @@ impl Intent {
             created: Instant::now(),
             committed: false,
             logged: false,
+            is_in_process: false,
         }
     }
 
@@ -66,8 +72,12 @@ pub(super) struct Intents {
     pub(super) active: BTreeMap<IntentKey, Intent>,
     /// Deadline until which new transactions are refused, because of a handover.
     pub(super) closed_until: Option<Instant>,
-    /// Forwarded pushes for which Git holds ref locks, with their deadlines.
-    pub(super) forwarded: HashMap<IntentKey, Instant>,
+    /// Whether they are refused because of a purge.
+    pub(super) is_purging: bool,
+    /// Forwarded pushes for which Git holds ref locks, with their deadlines and refs.
+    pub(super) forwarded: HashMap<IntentKey, (Instant, Vec<String>)>,
+    /// The refs that such a lock has kept from getting their values in the log.
+    pub(super) deferred: BTreeSet<String>,
     /// Number of consecutive failures to install the hooks.
     pub(super) hook_failures: u32,
 }
@@ -89,12 +99,50 @@ impl Intents {
 
     /// Returns whether new transactions are refused.
     pub(super) fn is_closed(&self) -> bool {
-        self.closed_until.is_some_and(|until| Instant::now() < until)
+        self.is_purging || self.closed_until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Returns whether a forwarded push holds ref locks.
-    pub(super) fn is_forwarding(&self) -> bool {
-        self.forwarded.values().any(|until| Instant::now() < *until)
+    /// Returns the refs that forwarded pushes have locked.
+    pub(super) fn forwarded_refs(&self) -> BTreeSet<String> {
+        let running = self.forwarded.values().filter(|(until, _)| Instant::now() < *until);
+        running.flat_map(|(_, names)| names.iter().cloned()).collect()
+    }
+
+    /// Fails during a handover, or if this process is about to change one of the refs. It holds no lock while it waits
+    /// for acknowledgements, so the log could get a second change of the same old value.
+    pub(super) fn check_open(
+        &self,
+        repository: &RepositoryName,
+        changes: &[(String, Option<Oid>, Option<Oid>)],
+    ) -> Result<(), RepositoryError> {
+        if self.is_closed() {
+            return Err(RepositoryError::HandoverInProgress(repository.clone()));
+        }
+        let own = self.active.values().filter(|intent| intent.is_in_process && !intent.committed);
+        let names: HashSet<&String> = own.flat_map(|intent| &intent.changes).map(|(name, ..)| name).collect();
+        match changes.iter().find(|(name, ..)| names.contains(name)) {
+            Some((name, ..)) => Err(RepositoryError::Refused(format!(
+                "another push is changing {name}: fetch, and push again"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the refs whose values in the log may be ahead of those in Git.
+    pub(super) fn logged_ahead(&self) -> BTreeSet<String> {
+        let changes = self.active.values().filter(|intent| intent.logged).flat_map(|intent| &intent.changes);
+        changes.map(|(name, ..)| name).chain(&self.deferred).cloned().collect()
+    }
+
+    /// Returns the value that the latest transaction of each ref gives it.
+    pub(super) fn newest_values(&self) -> HashMap<String, Option<Oid>> {
+        let mut intents = Vec::from_iter(self.active.values());
+        intents.sort_by_key(|intent| intent.created);
+        intents
+            .into_iter()
+            .flat_map(|intent| &intent.changes)
+            .map(|(name, _, new)| (name.clone(), *new))
+            .collect()
     }
 
     /// Returns the refs that Git is about to change.
@@ -111,7 +159,7 @@ impl Intents {
     ) -> IntentKey {
         let (key, pid) = (key_of(id), std::process::id());
         let process = start_time(pid).map(|started_at| (pid, started_at));
-        let intent = Intent { logged: true, ..Intent::new(process, changes) };
+        let intent = Intent { logged: true, is_in_process: true, ..Intent::new(process, changes) };
         self.active.insert(key, intent);
         key
     }

@@ -9,23 +9,26 @@
 //!
 //! | part | responsibility |
 //! |---|---|
-//! | `Heads` | the names of the logs, and etcd |
+//! | `Heads` | the names of the logs, the decisions of the voters, and etcd |
 //! | `LfsPins` | the pins of Git LFS files |
-//! | `LogStore` | log entries in the store, and their signers |
+//! | `LogStore` | log entries in the store and the archive, and their signers |
 //! | `Registry` | the local repositories and their checkpoints |
 //! | `Journal` | stored intents of ref transactions |
 //! | `Integrity` | results of `git fsck` |
 //! | `Client` | requests to other nodes |
 //! | `Hooks` | installation of the hooks |
 //! | `Exporter` | snapshots and packs |
-//! | `StatusReporter` | the status on all nodes |
+//! | `ReplicaStore` | the recorded replicas |
+//! | `Survey`, `StatusReporter`, `Problems` | the status on all nodes |
 //! | `Cleanup` | removed repositories, and obsolete parts of logs |
+//! | `Objects`, `Repairs` | install packs; repair a restored or damaged copy |
 //! | `Follower` | loads and applies a log |
 //! | `Primary` | appends to a log |
-//! | `Acknowledgements` | pushes that wait for other nodes |
+//! | `Acknowledgements`, `Quorums`, `Pushes` | pushes that wait for other nodes |
 //! | `Offers` | forwarded pushes and conflicts |
 //! | `Transactions` | calls from the hooks |
-//! | `Takeovers`, `Failover` | changes of the primary |
+//! | `Elections`, `Takeovers`, `Failover` | changes of the primary |
+//! | `History`, `Purges` | earlier states |
 //! | `Mirrors` | repositories that follow a forge |
 //! | `Succession` | the handover of a node that leaves |
 //! | `Checkouts` | commits as trees |
@@ -36,13 +39,17 @@
 #![forbid(unsafe_code)]
 
 mod acknowledgement;
+mod archive;
+mod assembly;
 mod checkout;
 mod client;
+mod election;
 mod error;
 mod etcd;
 mod export;
 mod failover;
 mod heads;
+mod history;
 mod hooks;
 mod integrity;
 mod intents;
@@ -51,14 +58,22 @@ mod lfs;
 mod lfs_pins;
 mod log;
 pub mod mirror;
+mod objects;
 mod offer;
 mod primary;
+mod problems;
+mod purge;
+mod pushes;
+mod quorum;
 mod registry;
 mod removal;
+mod repair;
 mod replica;
+mod replicas;
 mod scheduler;
 mod status;
 mod succession;
+mod survey;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -67,18 +82,13 @@ mod transaction;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use velo_api::Severity;
-use velo_core::cluster::Cluster;
 use velo_core::loops::Loops;
-use velo_core::names::WriteNames;
-use velo_core::transfers::Jobs;
 use velo_git::{Acknowledgement, CONFLICTS, LfsFile, LfsOid, ObjectIndex, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
 use velo_peers::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 use velo_runtime::boxed;
-use velo_upstream::access::RecordStore;
 
 pub use error::RepositoryError;
 pub use heads::SyncPeer;
@@ -88,24 +98,22 @@ pub use transaction::Transaction;
 
 use self::acknowledgement::Acknowledgements;
 use self::checkout::Checkouts;
-use self::client::Client;
 use self::error::blocking;
-use self::etcd::Etcd;
-use self::export::Exporter;
-use self::failover::Failover;
 use self::heads::Heads;
-use self::hooks::Hooks;
+use self::history::History;
 use self::integrity::Integrity;
-use self::journal::Journal;
-use self::log::LogStore;
 use self::mirror::Mirrors;
 use self::offer::Offers;
 use self::primary::Primary;
+use self::problems::Problems;
+use self::purge::Purges;
+use self::pushes::Pushes;
 use self::registry::Registry;
-use self::removal::Cleanup;
 use self::replica::Follower;
+use self::replicas::ReplicaStore;
 use self::scheduler::Scheduler;
 use self::status::{ClusterStatus, StatusReporter};
+use self::survey::Survey;
 use self::takeover::Takeovers;
 use self::transaction::Transactions;
 
@@ -119,6 +127,10 @@ pub struct Repositories {
     pub checkouts: Arc<Checkouts>,
     /// The handover of a node that leaves.
     pub succession: Succession,
+    /// Earlier updates.
+    pub history: History,
+    /// The erasure of earlier states.
+    pub purges: Arc<Purges>,
     node: NodeId,
     heads: Arc<Heads>,
     registry: Arc<Registry>,
@@ -127,6 +139,10 @@ pub struct Repositories {
     follower: Arc<Follower>,
     primary: Arc<Primary>,
     acknowledgements: Arc<Acknowledgements>,
+    replicas: Arc<ReplicaStore>,
+    survey: Arc<Survey>,
+    problems: Problems,
+    pushes: Arc<Pushes>,
     offers: Arc<Offers>,
     transactions: Transactions,
     takeovers: Arc<Takeovers>,
@@ -134,169 +150,6 @@ pub struct Repositories {
 }
 
 impl Repositories {
-    /// Connects the parts. Each gets only parts that were created before it.
-    pub fn new(
-        settings: velo_config::Repositories,
-        cluster: Arc<Cluster>,
-        records: Arc<RecordStore>,
-        transfers: impl Jobs + 'static,
-        names: impl WriteNames + 'static,
-        sync: impl SyncPeer + 'static,
-    ) -> Self {
-        let (node, peers, wakeup) = (cluster.node, cluster.peers(), names.changed());
-        let velod = &peers.velod;
-        let heads =
-            Arc::new(Heads::new(Arc::clone(&cluster), names, sync, Etcd::new(&settings, &cluster.id)));
-        let store = Arc::new(LogStore::new(Arc::clone(&cluster), transfers));
-        let registry = Arc::new(Registry::new(cluster.paths.repositories_dir(), velod.clone()));
-        let journal = Arc::new(Journal::new(velod.clone()));
-        let integrity = Arc::new(Integrity::new(velod.clone()));
-        let client = Arc::new(Client::new(peers.clone()));
-        let hooks = Arc::new(Hooks::new(cluster.paths.data_dir().to_owned(), Arc::clone(&heads)));
-        let exporter = Arc::new(Exporter::new(velod.clone(), Arc::clone(&cluster), Arc::clone(&store)));
-        let status = Arc::new(StatusReporter {
-            node,
-            absent: Default::default(),
-            confirmations: Default::default(),
-            cluster: Arc::clone(&cluster),
-            heads: Arc::clone(&heads),
-            registry: Arc::clone(&registry),
-            client: Arc::clone(&client),
-        });
-        let cleanup = Arc::new(Cleanup {
-            node,
-            velod: velod.clone(),
-            heads: Arc::clone(&heads),
-            store: Arc::clone(&store),
-            registry: Arc::clone(&registry),
-            hooks: Arc::clone(&hooks),
-            status: Arc::clone(&status),
-        });
-        let follower = Arc::new(Follower {
-            node,
-            cluster_id: cluster.id,
-            check_first_copy: settings.check_first_copy,
-            heads: Arc::clone(&heads),
-            store: Arc::clone(&store),
-            registry: Arc::clone(&registry),
-            journal: Arc::clone(&journal),
-            integrity: Arc::clone(&integrity),
-            hooks: Arc::clone(&hooks),
-            cleanup: Arc::clone(&cleanup),
-        });
-        let primary = Arc::new(Primary {
-            node,
-            cluster_id: cluster.id,
-            metrics: Arc::clone(&peers.metrics),
-            heads: Arc::clone(&heads),
-            store: Arc::clone(&store),
-            registry: Arc::clone(&registry),
-            journal: Arc::clone(&journal),
-            exporter: Arc::clone(&exporter),
-            follower: Arc::clone(&follower),
-        });
-        let acknowledgements = Arc::new(Acknowledgements {
-            node,
-            timeout: Duration::from_secs(settings.ack_timeout_s),
-            cluster: Arc::clone(&cluster),
-            heads: Arc::clone(&heads),
-            registry: Arc::clone(&registry),
-            client: Arc::clone(&client),
-            follower: Arc::clone(&follower),
-            primary: Arc::clone(&primary),
-        });
-        let offers = Arc::new(Offers {
-            node,
-            cluster_id: cluster.id,
-            wakeup: Arc::clone(&wakeup),
-            heads: Arc::clone(&heads),
-            store: Arc::clone(&store),
-            registry: Arc::clone(&registry),
-            client: Arc::clone(&client),
-            exporter: Arc::clone(&exporter),
-            follower: Arc::clone(&follower),
-            primary: Arc::clone(&primary),
-            acknowledgements: Arc::clone(&acknowledgements),
-        });
-        let transactions = Transactions {
-            node,
-            forward_pushes: settings.forward_pushes,
-            wakeup: Arc::clone(&wakeup),
-            heads: Arc::clone(&heads),
-            registry: Arc::clone(&registry),
-            journal: Arc::clone(&journal),
-            acknowledgements: Arc::clone(&acknowledgements),
-            offers: Arc::clone(&offers),
-        };
-        let takeovers = Arc::new(Takeovers {
-            node,
-            wakeup: Arc::clone(&wakeup),
-            heads: Arc::clone(&heads),
-            store: Arc::clone(&store),
-            registry: Arc::clone(&registry),
-            journal: Arc::clone(&journal),
-            integrity: Arc::clone(&integrity),
-            client: Arc::clone(&client),
-            follower: Arc::clone(&follower),
-            primary: Arc::clone(&primary),
-        });
-        let failover = Arc::new(Failover {
-            node,
-            permits: tokio::sync::Semaphore::new(8),
-            delay: Duration::from_secs(settings.failover_after_s),
-            cluster: Arc::clone(&cluster),
-            status: Arc::clone(&status),
-            takeovers: Arc::clone(&takeovers),
-        });
-        let scheduler = Arc::new(Scheduler {
-            node,
-            cluster: Arc::clone(&cluster),
-            wakeup: Arc::clone(&wakeup),
-            heads: Arc::clone(&heads),
-            store: Arc::clone(&store),
-            registry: Arc::clone(&registry),
-            journal: Arc::clone(&journal),
-            integrity: Arc::clone(&integrity),
-            hooks: Arc::clone(&hooks),
-            cleanup: Arc::clone(&cleanup),
-            follower: Arc::clone(&follower),
-            primary: Arc::clone(&primary),
-            offers: Arc::clone(&offers),
-            takeovers: Arc::clone(&takeovers),
-            failover,
-            status: Arc::clone(&status),
-        });
-        let temporary_dir = cluster.paths.repositories_dir();
-        let mirrors =
-            Arc::new(Mirrors::new(&settings, Arc::clone(&cluster), records, Arc::clone(&takeovers)));
-        Self {
-            checkouts: Arc::new(Checkouts::new(velod.clone(), Arc::clone(&mirrors), temporary_dir)),
-            succession: Succession {
-                cluster,
-                heads: Arc::clone(&heads),
-                client,
-                status: Arc::clone(&status),
-                takeovers: Arc::clone(&takeovers),
-                mirrors: Arc::clone(&mirrors),
-                promotions: Default::default(),
-            },
-            mirrors,
-            settings,
-            node,
-            heads,
-            registry,
-            integrity,
-            status,
-            follower,
-            primary,
-            acknowledgements,
-            offers,
-            transactions,
-            takeovers,
-            scheduler,
-        }
-    }
-
     /// Synchronises the repositories for as long as the node runs.
     pub fn start_loops(&self, loops: &Loops) {
         mirror::start_polling(&self.mirrors, loops);
@@ -329,6 +182,12 @@ impl Repositories {
         for (node, copy) in self.status.absent_copies(name, status.primary) {
             status.copies.retain(|(other, _)| *other != node);
             status.copies.push((node, Ok(copy)));
+        }
+        for node in self.recorded_replicas(name) {
+            if node != status.primary && status.copies.iter().all(|(other, _)| *other != node) {
+                let problem = if self.heads.is_up(node) { "it has no copy yet" } else { "stopped" };
+                status.copies.push((node, Err(problem.to_owned())));
+            }
         }
         Ok(status)
     }
@@ -369,7 +228,25 @@ impl Repositories {
     /// Returns the problems of the local repositories, each with its remedy.
     pub fn repository_problems(&self) -> Vec<(Severity, String)> {
         let of_mirrors = self.mirrors.problems().into_iter().map(|problem| (Severity::Warning, problem));
-        self.status.repository_problems().into_iter().chain(of_mirrors).collect()
+        self.problems
+            .list()
+            .into_iter()
+            .map(|(_, severity, text)| (severity, text))
+            .chain(of_mirrors)
+            .collect()
+    }
+
+    /// Returns the number of problems of each kind.
+    pub fn problem_counts(&self) -> impl Iterator<Item = (&'static str, usize)> {
+        let found = self.problems.list();
+        problems::KINDS
+            .into_iter()
+            .map(move |kind| (kind, found.iter().filter(|problem| problem.0 == kind).count()))
+    }
+
+    /// Returns the nodes whose copies count for a quorum.
+    pub fn recorded_replicas(&self, name: &RepositoryName) -> std::collections::BTreeSet<NodeId> {
+        self.replicas.cached(name).unwrap_or_default().nodes()
     }
 
     /// Starts the log of a repository in this node's directory. This node becomes its primary.
@@ -393,13 +270,13 @@ impl Repositories {
         self.heads.remove_repository(name).await
     }
 
-    /// Makes this node the primary.
+    /// Makes this node the primary. Returns a warning if that may have lost pushes.
     #[boxed]
     pub async fn promote_repository(
         &self,
         name: &RepositoryName,
         mode: TakeoverMode,
-    ) -> Result<(), RepositoryError> {
+    ) -> Result<Option<String>, RepositoryError> {
         self.takeovers.promote_repository(name, mode).await
     }
 
@@ -410,7 +287,7 @@ impl Repositories {
         name: &RepositoryName,
         level: Acknowledgement,
     ) -> Result<(), RepositoryError> {
-        self.acknowledgements.set_acknowledgement(name, level).await
+        self.pushes.set_acknowledgement(name, level).await
     }
 
     /// Handles one phase of a ref transaction.
@@ -433,7 +310,7 @@ impl Repositories {
         let link = self.registry.repository_path(name);
         if blocking(move || hooks::relink(&link, &reported)).await? {
             // This records the new location, against which the next rename is detected.
-            self.follower.hooks.refresh(&self.registry.get_or_insert(name)).await;
+            self.scheduler.hooks.refresh(&self.registry.get_or_insert(name)).await;
         }
         Ok(())
     }
@@ -449,7 +326,7 @@ impl Repositories {
         blocking(move || ObjectIndex::new(&git).enable()).await
     }
 
-    /// Compares all local refs with the log and runs `git fsck`. Returns the problems found.
+    /// Repairs the local copy, compares all its refs with the log, and runs `git fsck`. Returns the remaining problems.
     ///
     /// # Errors
     /// [`RepositoryError`] if the check could not run.
@@ -460,14 +337,20 @@ impl Repositories {
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NoLocalCopy(name.clone()));
         }
+        repository.state.lock().is_compared = false;
         if head.primary == self.node {
             self.primary.log_changes(&repository, true).await?;
             self.primary.log_lfs_files(&repository).await?;
         }
         let mut log = repository.log.lock().await;
         self.follower.ensure_loaded(&repository, &mut log, head).await?;
+        let sources = self.follower.store.log_sources(head.primary);
+        // The checks below report what cannot be repaired.
+        let _ = self.follower.repairs.run(&repository, &log, &sources).await;
+        let _ = self.follower.repairs.restore_objects(&repository, &log, &sources).await;
         // Refs with a transaction in progress may differ.
         let mut pending_refs = repository.intents.lock().pending();
+        pending_refs.extend(repository.intents.lock().logged_ahead());
         let (git, logged_refs, conflict_prefix) =
             (repository.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
         let differing = blocking(move || Ok(RefChange::between(&logged_refs, &git.refs(None)?))).await?;
@@ -529,7 +412,7 @@ impl Repositories {
             | RepositoryRequest::FetchLfs(..)
             | RepositoryRequest::Used(_) => self.mirrors.serve_peer(from, request).await,
             RepositoryRequest::CopyStatus(name) => {
-                Ok(RepositoryResponse::CopyStatus(self.status.local_copy(&name)))
+                Ok(RepositoryResponse::CopyStatus(self.survey.local_copy(&name)))
             }
             RepositoryRequest::HandOver(name) => {
                 self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Head)
@@ -540,11 +423,30 @@ impl Repositories {
             RepositoryRequest::Push(name, id) => {
                 self.offers.apply_offer(from, &name, id, false).await.map(RepositoryResponse::Head)
             }
-            RepositoryRequest::WaitForUpdate(name, update) => {
-                self.acknowledgements.wait_for_update(&name, update).await.map(RepositoryResponse::Head)
+            RepositoryRequest::WaitForUpdate(name, update) => self
+                .acknowledgements
+                .acknowledge(from, &name, None, update)
+                .await
+                .map(RepositoryResponse::Head),
+            RepositoryRequest::Acknowledge(name, epoch, update) => self
+                .acknowledgements
+                .acknowledge(from, &name, Some(epoch), update)
+                .await
+                .map(RepositoryResponse::Head),
+            RepositoryRequest::Progress(name, epoch) => {
+                Ok(RepositoryResponse::Progress(Box::new(self.survey.respond(from, &name, epoch).await)))
             }
+            RepositoryRequest::StoreReplicas(replicas) => {
+                self.replicas.save(replicas).await.map(|()| RepositoryResponse::Done)
+            }
+            RepositoryRequest::Replicas(id) => self.replicas.read(id).await.map(RepositoryResponse::Replicas),
+            RepositoryRequest::Revert { name, sequence, is_dry_run } => {
+                let reverted = self.history.revert_here(&name, sequence, is_dry_run).await;
+                reverted.map(|(count, changes)| RepositoryResponse::Reverted(count, changes))
+            }
+            RepositoryRequest::Purge(name) => self.purges.start(&name).await.map(RepositoryResponse::Purged),
             RepositoryRequest::SetAcknowledgement(name, level) => {
-                let set = self.acknowledgements.set_acknowledgement(&name, level).await;
+                let set = self.pushes.set_acknowledgement(&name, level).await;
                 set.and_then(|()| Ok(RepositoryResponse::Head(self.heads.get(&name)?.id)))
             }
         };

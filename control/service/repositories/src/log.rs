@@ -10,13 +10,14 @@ use velo_core::cluster::Cluster;
 use velo_core::transfers::{Jobs, origin};
 use velo_core::velod::Velod;
 use velo_git::{
-    Git, LfsFile, LfsOid, LfsStore, MAX_PREDECESSORS, Oid, Position, Refs, RepositoryName, Snapshot, Update,
-    UpdateError, VerifiedUpdate,
+    Acknowledgement, Git, LfsFile, LfsOid, LfsStore, MAX_PREDECESSORS, Oid, Position, Refs, RepositoryName,
+    Snapshot, Update, UpdateError, VerifiedUpdate,
 };
 use velo_object::{BlobId, NodeId, SizedBlob};
 use velo_peers::signed::{Signed, Statement};
 use velo_socket::Priority;
 
+use super::archive::Archive;
 use super::error::{RepositoryError, blocking};
 use super::heads::blob;
 use super::lfs_pins::LfsPins;
@@ -32,6 +33,8 @@ const SEARCH_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Idle time after which a fetch fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same while the first source is down. A failover waits for the end of such a fetch.
+const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of expected sources besides the primary.
 const MAX_SOURCES: usize = 8;
 
@@ -118,13 +121,79 @@ impl LogStore {
         Ok(SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes })
     }
 
+    pub(super) fn archive(&self, name: &RepositoryName) -> Archive {
+        Archive::new(&self.cluster.paths.repositories_dir(), name)
+    }
+
+    /// Copies an update and its snapshot from the store into the archive. Only a quorum depends on that.
+    pub(super) async fn keep(
+        &self,
+        id: BlobId,
+        update: &Update,
+        with_snapshot: bool,
+    ) -> Result<(), RepositoryError> {
+        if update.repository.is_mirror() {
+            return Ok(());
+        }
+        let is_needed = update.acknowledgement == Acknowledgement::Quorum;
+        for id in std::iter::once(id).chain(with_snapshot.then_some(update.snapshot.blob)) {
+            self.copy_entry(&update.repository, id, is_needed)
+                .await
+                .or_else(|error| if is_needed { Err(error) } else { Ok(()) })?;
+        }
+        Ok(())
+    }
+
+    /// Archives an offer, so that a purge finds its pack.
+    pub(super) async fn keep_offer(&self, id: BlobId, offer: &Update) {
+        if let Err(error) = self.copy_entry(&offer.repository, id, false).await {
+            tracing::warn!(repository = %offer.repository, %error, "cannot archive a forwarded push");
+        }
+    }
+
+    async fn copy_entry(
+        &self,
+        name: &RepositoryName,
+        id: BlobId,
+        is_durable: bool,
+    ) -> Result<(), RepositoryError> {
+        let archive = self.archive(name);
+        if archive.read(id).is_none() {
+            let bytes = origin::read(&self.velod, id, MAX_BYTES).await?;
+            blocking(move || Ok(archive.insert(&bytes, is_durable))).await??;
+        }
+        Ok(())
+    }
+
+    /// Visits the updates that this node has, from the last one backwards, until `visit` returns false.
+    pub(super) async fn walk_back(
+        &self,
+        last: &VerifiedUpdate,
+        mut visit: impl FnMut(&VerifiedUpdate) -> bool,
+    ) {
+        let mut next = visit(last).then(|| last.previous()).flatten();
+        while let Some(position) = next
+            && let Ok(verified) = self.read_update(&last.update.repository, position.id).await
+        {
+            next = visit(&verified).then(|| verified.previous()).flatten();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn is_up(&self, node: &NodeId) -> bool {
+        self.cluster.roster().get(node).is_some_and(|entry| self.cluster.is_active(entry))
+    }
+
     async fn read_entry<T: Statement>(
         &self,
         name: &RepositoryName,
         id: BlobId,
     ) -> Result<(NodeId, T), RepositoryError> {
         let refused = |source| RepositoryError::Update { name: name.clone(), id, source };
-        let bytes = origin::read(&self.velod, id, MAX_BYTES).await?;
+        let bytes = match self.archive(name).read(id) {
+            Some(bytes) => bytes,
+            None => origin::read(&self.velod, id, MAX_BYTES).await?,
+        };
         let Ok((signed, [])) = postcard::take_from_bytes::<Signed>(&bytes) else {
             return Err(refused(UpdateError::Malformed));
         };
@@ -165,15 +234,24 @@ impl LogStore {
         Ok(snapshot)
     }
 
-    /// Returns the likely holders of a log: its primary, and the active members of this zone.
+    /// Returns the likely holders of a log: its primary, and the active members of this zone. Other zones stand in for
+    /// a primary that is down or is this node.
     pub(super) fn log_sources(&self, primary: NodeId) -> Vec<NodeId> {
-        let zone = &self.cluster.profile.zone;
+        let has_primary = primary != self.node && self.is_up(&primary);
         let roster = self.cluster.roster();
-        let same_zone =
-            roster.iter().filter(|entry| entry.member.record.zone == *zone && self.cluster.is_active(entry));
-        let same_zone =
-            same_zone.map(|entry| entry.member.node()).filter(|node| *node != primary).take(MAX_SOURCES);
-        std::iter::once(primary).chain(same_zone).filter(|node| *node != self.node).collect()
+        let active =
+            roster.iter().filter(|entry| self.cluster.is_active(entry) && entry.member.node() != primary);
+        let (near, far): (Vec<_>, Vec<_>) =
+            active.partition(|entry| entry.member.record.zone == self.cluster.profile.zone);
+        let others = near.into_iter().take(MAX_SOURCES).chain(far.into_iter().take(if has_primary {
+            0
+        } else {
+            MAX_SOURCES
+        }));
+        std::iter::once(primary)
+            .chain(others.map(|entry| entry.member.node()))
+            .filter(|node| *node != self.node)
+            .collect()
     }
 
     /// Fetches missing blobs into the store. `description` describes them in errors.
@@ -192,6 +270,7 @@ impl LogStore {
         let stats = self.velod.stat(blobs.iter().map(|(id, _)| *id).collect()).await?;
         let absent =
             blobs.iter().zip(stats).filter(|(_, stat)| !stat.as_ref().is_some_and(|stat| stat.complete));
+        let absent = absent.filter(|((id, _), _)| self.archive(name).read(*id).is_none());
         let (roots, sizes): (Vec<_>, Vec<_>) = absent.map(|((id, size), _)| (blob(*id), *size)).unzip();
         if roots.is_empty() {
             return Ok(());
@@ -205,7 +284,10 @@ impl LogStore {
                 let this = Arc::clone(self);
                 velo_runtime::spawn(async move { this.transfers.adopt_job(job).await });
             }
-            if progress.time_without_progress() > IDLE_TIMEOUT {
+            let idle_time = progress.time_without_progress();
+            if idle_time > IDLE_TIMEOUT
+                || idle_time > SHORT_IDLE_TIMEOUT && sources.first().is_some_and(|node| !self.is_up(node))
+            {
                 progress.cancel().await;
                 return Err(missing("no reachable member serves it".to_owned()));
             }
@@ -285,6 +367,10 @@ impl LogStore {
             for id in predecessors {
                 updates.push(self.read_update(name, id).await?);
             }
+        }
+        // Release 0.16.0 kept no archive.
+        for verified in &updates {
+            self.keep(verified.id, &verified.update, verified.id == last).await?;
         }
         let mut log = Log { refs: snapshot.refs(), ..Log::default() };
         updates.into_iter().rev().for_each(|verified| log.advance(verified));

@@ -12,11 +12,10 @@ use velo_git::{
     CONFLICTS, LfsFile, LfsOid, LfsStore, Oid, Quarantine, RefChange, Refs, RepositoryName, Update,
     VerifiedUpdate, is_reserved, symbolic_refs,
 };
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, Failure, NodeId};
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_runtime::now_ms;
 
-use super::acknowledgement::Acknowledgements;
 use super::client::{Client, LOG_WRITE_TIMEOUT};
 use super::error::{RepositoryError, blocking};
 use super::export::Exporter;
@@ -24,13 +23,16 @@ use super::heads::{Head, Heads};
 use super::intents::IntentKey;
 use super::log::{Log, LogStore};
 use super::primary::Primary;
+use super::pushes::Pushes;
 use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 
 /// Timeout of a forwarded push, including the transfer of its pack.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(600);
+/// Interval at which a forwarded push checks that the primary is up.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps a replica from following the log while Git holds ref locks for a forwarded push.
+/// Keeps a replica from applying the log to the refs that Git has locked for a forwarded push.
 struct ForwardGuard<'a> {
     repository: &'a LocalRepository,
     key: IntentKey,
@@ -38,20 +40,25 @@ struct ForwardGuard<'a> {
 }
 
 impl<'a> ForwardGuard<'a> {
-    fn new(repository: &'a LocalRepository, key: IntentKey, timeout: Duration) -> Self {
-        repository.intents.lock().forwarded.insert(key, Instant::now() + timeout);
+    fn new(repository: &'a LocalRepository, key: IntentKey, refs: Vec<String>) -> Self {
+        repository.intents.lock().forwarded.insert(key, (Instant::now() + PUSH_TIMEOUT, refs));
         Self { repository, key, left_to_git: false }
     }
 
-    /// Keeps replication paused until Git reports the end of its transaction, or until the timeout.
+    /// Leaves the refs alone until Git reports the end of its transaction, or until the timeout.
     fn leave_to_git(mut self, timeout: Duration) {
-        self.repository.intents.lock().forwarded.insert(self.key, Instant::now() + timeout);
+        self.repository
+            .intents
+            .lock()
+            .forwarded
+            .entry(self.key)
+            .and_modify(|(until, _)| *until = Instant::now() + timeout);
         self.left_to_git = true;
     }
 }
 
 impl Drop for ForwardGuard<'_> {
-    /// Resumes replication if the push was refused or cancelled.
+    /// Releases the refs if the push was refused or cancelled.
     fn drop(&mut self) {
         if !self.left_to_git {
             self.repository.intents.lock().forwarded.remove(&self.key);
@@ -73,9 +80,7 @@ impl<'a> IntentGuard<'a> {
         changes: &[(String, Option<Oid>, Option<Oid>)],
     ) -> Result<Self, RepositoryError> {
         let mut intents = repository.intents.lock();
-        if intents.is_closed() {
-            return Err(RepositoryError::HandoverInProgress(repository.name.clone()));
-        }
+        intents.check_open(&repository.name, changes)?;
         Ok(Self { repository, key: intents.begin_in_process(id, changes.to_vec()) })
     }
 }
@@ -115,7 +120,7 @@ pub(super) struct Offers {
     pub(super) exporter: Arc<Exporter>,
     pub(super) follower: Arc<Follower>,
     pub(super) primary: Arc<Primary>,
-    pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) pushes: Arc<Pushes>,
 }
 
 impl Offers {
@@ -142,7 +147,26 @@ impl Offers {
             changes,
             ..last.update.clone()
         };
-        Ok(self.store.write_entry(&update).await?.blob)
+        let id = self.store.write_entry(&update).await?.blob;
+        self.store.keep_offer(id, &update).await;
+        Ok(id)
+    }
+
+    /// Makes changes as a push would, on the primary or through it. The local copy must have their objects.
+    pub(super) async fn submit(
+        &self,
+        repository: &LocalRepository,
+        changes: Vec<RefChange>,
+    ) -> Result<(), RepositoryError> {
+        let name = &repository.name;
+        let head = self.heads.get(name)?;
+        let offer =
+            self.write_offer(repository, &*repository.log.lock().await, head, changes, Vec::new()).await?;
+        let last = match head.primary == self.node {
+            true => self.apply_offer(self.node, name, offer, false).await?,
+            false => self.push(name, head, offer).await?,
+        };
+        self.heads.wait_for(name, last, head.primary).await
     }
 
     /// Forwards a push to the primary before Git applies it here. Returns after the primary has logged it.
@@ -154,6 +178,8 @@ impl Offers {
         changes: &[(String, Option<Oid>, Option<Oid>)],
     ) -> Result<(), RepositoryError> {
         let name = &repository.name;
+        let guard =
+            ForwardGuard::new(repository, key, changes.iter().map(|(name, ..)| name.clone()).collect());
         let offer = {
             let mut log = repository.log.lock().await;
             self.follower.ensure_loaded(repository, &mut log, head).await?;
@@ -167,7 +193,7 @@ impl Offers {
             changes.sort_by(|one, other| one.name.cmp(&other.name));
             self.write_offer(repository, &log, head, resolve_symbolic(&log.refs, changes), Vec::new()).await?
         };
-        let guard = ForwardGuard::new(repository, key, PUSH_TIMEOUT);
+
         let last = self.push(name, head, offer).await?;
         // With an outdated head, this node would revert the change that Git is about to make.
         self.heads.wait_for(name, last, head.primary).await?;
@@ -208,7 +234,15 @@ impl Offers {
         offer: BlobId,
     ) -> Result<BlobId, RepositoryError> {
         let request = RepositoryRequest::Push(name.clone(), offer);
-        let result = self.client.request(head.primary, request, PUSH_TIMEOUT).await;
+        let mut response = std::pin::pin!(self.client.request(head.primary, request, PUSH_TIMEOUT));
+        let result = loop {
+            match tokio::time::timeout(CHECK_INTERVAL, &mut response).await {
+                Ok(result) => break result,
+                // A failover waits for the locks of this push.
+                Err(_) if !self.heads.is_up(head.primary) => break Err(Failure::unavailable("it is down")),
+                Err(_) => {}
+            }
+        };
         let refused = |reason| {
             RepositoryError::Refused(format!(
                 "{}, the primary of `{name}`, did not accept the push: {reason}",
@@ -294,6 +328,7 @@ impl Offers {
                 change.name
             )));
         }
+        self.store.keep_offer(id, &update).await;
         self.store.fetch_content(name, "a pack", update.content(), &[from]).await?;
         self.store.install_lfs_files(&repository.git, &update.lfs_files).await?;
         if update.changes.is_empty() {
@@ -306,7 +341,7 @@ impl Offers {
             }
             None => None,
         };
-        let log_ahead = !is_conflict_offer && self.acknowledgements.logs_ahead(&repository).await?;
+        let log_ahead = !is_conflict_offer && self.pushes.admit(&repository).await?;
         let mut changes = {
             let mut log = repository.log.lock().await;
             self.follower.ensure_loaded(&repository, &mut log, head).await?;
@@ -327,9 +362,7 @@ impl Offers {
                 changes.retain(|change| change.old != change.new);
             }
             let keep_guard = quarantine.migrate()?;
-            if log_ahead {
-                git.dry_run_changes(&changes)?;
-            }
+
             Ok((keep_guard, changes))
         });
         let (keep_guard, changes) = result.await?;
@@ -339,7 +372,10 @@ impl Offers {
         let intent = IntentGuard::new(&repository, id, &intended)?;
         self.heads.head_as_primary(name)?;
         if log_ahead {
-            self.acknowledgements.log_ahead(&repository, &intended, Some(from)).await?;
+            // This follows the intent, which keeps other pushes from changing the refs afterwards.
+            let (git, checked) = (repository.git.clone(), changes.clone());
+            blocking(move || git.dry_run_changes(&checked)).await?;
+            self.pushes.log_ahead(&repository, &intended, Some(from)).await?;
         }
         let git = repository.git.clone();
         let changed = blocking(move || git.change_refs(&changes)).await;

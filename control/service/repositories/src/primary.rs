@@ -92,6 +92,10 @@ impl Primary {
         }
         let mut log = repository.log.lock().await;
         *log = Log::default();
+        self.heads.remove_decisions(name).await?;
+        self.store.archive(name).remove_all()?;
+        self.follower.repairs.accept(&repository);
+        repository.state.lock().is_confirmed = true;
         let git = repository.git.clone();
         let inspect = move || {
             std::thread::scope(|scope| {
@@ -142,6 +146,13 @@ impl Primary {
             );
             return Err(RepositoryError::Refused(reason));
         }
+        let has_quorum_level = draft.acknowledgement == Acknowledgement::Quorum && repository.needs_quorum();
+        if has_quorum_level && !repository.state.lock().is_confirmed {
+            return Err(RepositoryError::Refused(format!(
+                "the replicas have not confirmed the log of `{name}` since this node has started: see `velo repo status {name}`",
+                name = repository.name
+            )));
+        }
         let UpdateDraft {
             zones,
             acknowledgement,
@@ -179,6 +190,9 @@ impl Primary {
             self.store.pin(&repository.name, sized_blob.blob).await?;
         }
         self.store.lfs_pins.pin(&repository.name, &update.lfs_files).await?;
+        self.store
+            .keep(entry.blob, &update, log.last.as_ref().is_none_or(|last| last.update.snapshot != snapshot))
+            .await?;
         if let Some(etcd) = self.heads.etcd() {
             let expected = head.map(|head| Entry { primary: self.node, head: head.id });
             let mut result = etcd.compare_and_swap(&repository.name, expected, next_entry, None).await?;
@@ -233,11 +247,12 @@ impl Primary {
         }
         let last = log.last.as_ref().expect("the log is loaded");
         // A former primary may be the only holder of its snapshot.
-        if last.update.sequence - log.snapshot_sequence >= SNAPSHOT_INTERVAL
+        if last.update.sequence.saturating_sub(log.snapshot_sequence) >= SNAPSHOT_INTERVAL
             || log.snapshot_signer != Some(self.node)
         {
             self.renew_snapshot(repository, &mut log).await?;
         }
+        self.follower.repairs.stamp(repository, &log);
         Ok(())
     }
 
@@ -279,12 +294,25 @@ impl Primary {
         all: bool,
         pending: &BTreeSet<String>,
     ) -> Result<(), RepositoryError> {
-        let (git, names) = (repository.git.clone(), reported.clone());
-        let (current, head_target) = blocking(move || {
-            let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            Ok((git.refs((!all).then_some(&names))?, git.head()))
-        })
-        .await?;
+        let read = || {
+            let (git, names) = (repository.git.clone(), reported.clone());
+            blocking(move || {
+                let names: Vec<&str> = names.iter().map(String::as_str).collect();
+                Ok((git.refs((!all).then_some(&names))?, git.head()))
+            })
+        };
+        let mut listed = read().await;
+        if !listed
+            .as_ref()
+            .is_ok_and(|(refs, _)| !all || !refs.is_empty() && repository.state.lock().stamp.is_some())
+        {
+            repository.state.lock().is_compared = false;
+        }
+        // This follows the listing, so that no restore falls between the two.
+        if self.follower.repairs.run(repository, log, &self.store.log_sources(self.node)).await? {
+            listed = read().await;
+        }
+        let (current, head_target) = listed?;
         let mut changes = if all {
             RefChange::between(&log.refs, &current)
         } else {
@@ -331,6 +359,23 @@ impl Primary {
             "logged"
         );
         Ok(())
+    }
+
+    /// Returns the last update, after appending an empty one if that is of an earlier epoch. A quorum protects only the
+    /// updates of the current epoch, and those before them.
+    pub(super) async fn own_update(
+        &self,
+        repository: &LocalRepository,
+        log: &mut Log,
+    ) -> Result<VerifiedUpdate, RepositoryError> {
+        let head = self.heads.head_as_primary(&repository.name)?;
+        self.follower.ensure_loaded(repository, log, head).await?;
+        let last = &log.last.as_ref().expect("the log is loaded").update;
+        if last.epoch != head.epoch {
+            let draft = UpdateDraft::after(last);
+            self.append(repository, log, Some(head), draft).await?;
+        }
+        Ok(log.last.clone().expect("the log is loaded"))
     }
 
     /// Appends an update that refers to a new snapshot.

@@ -9,7 +9,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use velo_core::velod::Velod;
-use velo_git::{Acknowledgement, CONFLICTS, Fingerprint, Git, Position, RepositoryName};
+use velo_git::{
+    Acknowledgement, CONFLICTS, Fingerprint, Git, Position, Rank, RepositoryName, Stamp, VerifiedUpdate,
+};
 use velo_object::{BlobId, Failure, NodeId};
 use velo_pacing::Backoff;
 
@@ -39,6 +41,8 @@ pub(super) struct LocalRepository {
     /// Notified after each applied update.
     pub(super) recent: watch::Sender<RecentUpdates>,
     pub(super) state: Mutex<RepositoryState>,
+    /// Serialises the changes of the term on this node.
+    pub(super) term_lock: tokio::sync::Mutex<()>,
 }
 
 impl LocalRepository {
@@ -52,14 +56,36 @@ impl LocalRepository {
             }
             self.state.lock().tags_digest = hasher.finalize().into();
         }
-        self.recent.send_replace(RecentUpdates::of(log));
+        self.note_update(last);
+        let mut state = self.state.lock();
+        let conflicts =
+            log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
+        state.conflicts = conflicts.map(|(name, _)| name.clone()).collect();
+    }
+
+    /// Like [`Self::update_state`], for the parts that need only the last update.
+    pub(super) fn note_update(&self, last: &VerifiedUpdate) {
+        self.recent.send_replace(RecentUpdates::of(last));
         let mut state = self.state.lock();
         (state.sequence, state.newest_sequence) = (last.update.sequence, last.update.sequence);
         state.acknowledgement = Some(last.update.acknowledgement);
         state.zones.clone_from(&last.update.zones);
-        let conflicts =
-            log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
-        state.conflicts = conflicts.map(|(name, _)| name.clone()).collect();
+    }
+
+    /// Returns whether its pushes need a quorum.
+    pub(super) fn needs_quorum(&self) -> bool {
+        !self.name.is_mirror() && self.state.lock().acknowledgement == Some(Acknowledgement::Quorum)
+    }
+
+    /// Returns whether it was compared with its log since the start, and nothing hints at a restore or at damage since.
+    pub(super) fn is_untouched(&self) -> bool {
+        if self.name.is_mirror() {
+            return true;
+        }
+        let state = self.state.lock();
+        state.is_compared
+            && state.stamp == Stamp::read(self.git.dir(), &self.name)
+            && !state.stamp.is_some_and(|stamp| stamp.has_lost_packed_refs(self.git.dir()))
     }
 }
 
@@ -95,10 +121,22 @@ pub(super) struct RepositoryState {
     pub(super) handed_over: Option<(NodeId, Instant)>,
     /// The acknowledgement level, once the log is loaded.
     pub(super) acknowledgement: Option<Acknowledgement>,
-    /// Start of the failover delay, while the primary is down.
+    /// The time since which the primary is down.
     pub(super) primary_down_since: Option<Instant>,
-    /// Whether a failover attempt is running.
-    pub(super) taking_over: bool,
+    /// The reason why the last failover or review of the term has failed.
+    pub(super) term_problem: Option<String>,
+    /// Whether this node is the primary, and knows that no replica has a later update.
+    pub(super) is_confirmed: bool,
+    /// Whether the repository was compared with its log since the start and since the last failure of Git.
+    pub(super) is_compared: bool,
+    /// The stamp that this node has last written or accepted.
+    pub(super) stamp: Option<Stamp>,
+    /// The time and the description of the last repair.
+    pub(super) repair: Option<(Instant, String)>,
+    /// The last purge that this copy has carried out.
+    pub(super) purged: Option<Rank>,
+    /// The last removal of old updates from the archive.
+    pub(super) expired_at: Option<Instant>,
     /// Time of the last comparison of all refs with the log.
     pub(super) last_scan: Option<Instant>,
     /// The head and the files at that scan, if it left nothing to do. Scans pause until either changes.
@@ -122,14 +160,21 @@ pub(super) struct RepositoryState {
 /// The newest updates that a repository has applied.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RecentUpdates {
+    epoch: u64,
     sequence: u64,
     /// Newest first.
     ids: Vec<BlobId>,
 }
 
 impl RecentUpdates {
-    pub(super) fn of(log: &Log) -> Self {
-        Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.predecessors() }
+    fn of(last: &VerifiedUpdate) -> Self {
+        let ids = std::iter::once(last.id).chain(last.update.predecessors.iter().copied()).collect();
+        Self { epoch: last.update.epoch, sequence: last.update.sequence, ids }
+    }
+
+    /// Returns the rank and the id of the newest one.
+    pub(super) fn last(&self) -> Option<(Rank, BlobId)> {
+        Some((Rank { epoch: self.epoch, sequence: self.sequence }, *self.ids.first()?))
     }
 
     /// Returns whether the update is in the list, or older than all updates in it.
@@ -170,6 +215,7 @@ impl Registry {
                 intents: Mutex::default(),
                 recent: watch::Sender::default(),
                 state: Mutex::default(),
+                term_lock: tokio::sync::Mutex::default(),
             })
         };
         Arc::clone(repositories.entry(name.clone()).or_insert_with(new))
@@ -246,7 +292,7 @@ mod tests {
     #[test]
     fn old_updates_count_as_applied() {
         let id = |number: u64| BlobId::of(&number.to_le_bytes());
-        let recent = RecentUpdates { sequence: 20, ids: (12..=20).rev().map(id).collect() };
+        let recent = RecentUpdates { epoch: 0, sequence: 20, ids: (12..=20).rev().map(id).collect() };
         let at = |sequence| Position { sequence, id: id(sequence) };
         assert!(recent.contains(at(20)) && recent.contains(at(12)) && recent.contains(at(3)));
         assert!(!recent.contains(at(21)));

@@ -91,6 +91,8 @@ impl Cleanup {
         }
         *log = Log::default();
         self.registry.remove_checkpoint(&repository.name).await?;
+        let archive = self.store.archive(&repository.name);
+        blocking(move || Ok(archive.remove_all())).await??;
         result.await
     }
 

@@ -6,32 +6,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use velo_git::{
-    Ancestry, Applied, CONFLICTS, Chain, ChainError, DesiredRefs, Oid, Position, Quarantine, Refs, Snapshot,
-    Source, Update, UpdateError, VerifiedUpdate, install,
+    Ancestry, Applied, CONFLICTS, Chain, ChainError, DesiredRefs, Oid, Position, Refs, Update, UpdateError,
+    VerifiedUpdate, symbolic_refs,
 };
-use velo_object::{BlobId, NodeId, SizedBlob};
+use velo_object::{BlobId, NodeId};
 
 use super::error::{RepositoryError, blocking};
 use super::heads::{Head, Heads};
-use super::hooks::Hooks;
-use super::integrity::Integrity;
 use super::journal::Journal;
 use super::log::{Log, LogStore, UNKNOWN_SIGNER};
+use super::objects::{Objects, STALE_LOCK_AGE};
 use super::registry::{LocalRepository, Registry};
 use super::removal::Cleanup;
+use super::repair::Repairs;
 
 /// Prefix of the refs that only nodes write.
 const RESERVED_PREFIX: &str = "refs/velo/";
-/// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
-pub(super) const STALE_LOCK_AGE: Duration = Duration::from_secs(10);
 
 /// The steps from the local state to the head of the log.
 struct UpdatePlan {
     /// The refs at the last common update.
     base: Refs,
+    /// The values that the log has given the local refs, if `base` is that of a snapshot instead.
+    baseline: Option<Refs>,
     /// The last common update, or `None` when starting from a snapshot.
     common_update: Option<VerifiedUpdate>,
     /// The later updates, oldest first.
@@ -40,18 +39,25 @@ struct UpdatePlan {
     diverged_refs: BTreeSet<String>,
 }
 
+/// The update that a repository is to reach.
+struct Goal {
+    head: Head,
+    newest: VerifiedUpdate,
+    sources: Vec<NodeId>,
+    /// The refs of the pushes that were being forwarded before the head was read. Git may have put them ahead of it since.
+    locked: BTreeSet<String>,
+}
+
 /// Loads logs, and applies them to local repositories.
 pub(super) struct Follower {
     pub(super) node: NodeId,
     pub(super) cluster_id: [u8; 32],
-    /// Whether `git fsck` runs before a new replica serves.
-    pub(super) check_first_copy: bool,
     pub(super) heads: Arc<Heads>,
     pub(super) store: Arc<LogStore>,
     pub(super) registry: Arc<Registry>,
     pub(super) journal: Arc<Journal>,
-    pub(super) integrity: Arc<Integrity>,
-    pub(super) hooks: Arc<Hooks>,
+    pub(super) objects: Arc<Objects>,
+    pub(super) repairs: Repairs,
     pub(super) cleanup: Arc<Cleanup>,
 }
 
@@ -68,6 +74,7 @@ impl Follower {
         // Read the intents before the head, so that any of their changes missing from the log is known to be
         // unlogged, and not merely newer than the head.
         let committed = repository.intents.lock().committed();
+        let locked = repository.intents.lock().forwarded_refs();
         let head = self.heads.get(&repository.name)?;
         // The previous holder of the lock may have made this node the primary.
         if head.primary == self.node {
@@ -84,12 +91,74 @@ impl Follower {
             }
             *log = Log::default();
         }
-        // A former primary may have accepted changes that it never logged.
-        let full_scan = full_scan || log.last.as_ref().is_none_or(|last| last.signer == self.node);
+        if log.last.as_ref().is_some_and(|last| last.update.epoch > head.epoch) {
+            return Err(RepositoryError::HandoverInProgress(repository.name.clone()));
+        }
+        let full_scan = match self.repairs.run(repository, &log, &sources).await {
+            Ok(is_repaired) => full_scan || is_repaired,
+            // The cluster has released the packs of this state, so the copy needs those of the newest snapshot.
+            Err(RepositoryError::Missing { .. }) if log.position() != Some(newest.position()) => {
+                *log = self.store.load_log(&repository.name, head.id, &sources).await?;
+                self.repairs.run(repository, &log, &sources).await.inspect_err(|_| *log = Log::default())?;
+                true
+            }
+            Err(error) => return Err(error),
+        };
         let unlogged = committed.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
-        let has_conflicts = self.advance_to(repository, &mut log, head, newest, full_scan, unlogged).await?;
+        let goal = Goal { head, newest, sources, locked };
+        let has_conflicts = self.advance_to(repository, &mut log, goal, full_scan, unlogged).await?;
         self.journal.remove(repository, committed.into_iter().map(|(key, _)| key).collect()).await?;
+        self.repairs.stamp(repository, &log);
         Ok(has_conflicts)
+    }
+
+    /// Prepares a copy for becoming the primary. If `newer` has a node and its last update, the copy gets that update, which
+    /// may be before the head: the head can be lost with the old primary.
+    pub(super) async fn prepare_takeover(
+        &self,
+        repository: &LocalRepository,
+        log: &mut Log,
+        newer: Option<(NodeId, BlobId)>,
+    ) -> Result<(), RepositoryError> {
+        let name = &repository.name;
+        let head = self.heads.get(name)?;
+        let sources = Vec::from_iter(
+            newer.map(|(node, _)| node).into_iter().chain(self.store.log_sources(head.primary)),
+        );
+        match self.ensure_loaded(repository, log, head).await {
+            Err(RepositoryError::Missing { .. }) if head.primary == self.node => {
+                let checkpoint = self
+                    .registry
+                    .checkpoint(name)
+                    .await?
+                    .ok_or_else(|| RepositoryError::NoLocalCopy(name.clone()))?;
+                *log = self.store.load_log(name, checkpoint, &sources).await?;
+            }
+            loaded => loaded?,
+        }
+        let mut newest = log.last.clone().ok_or_else(|| RepositoryError::NoLocalCopy(name.clone()))?;
+        self.repairs.run(repository, log, &sources).await?;
+        if let Some((_, id)) = newer {
+            self.store.fetch_blobs(name, "the newest update", &[(id, None)], &sources).await?;
+            newest =
+                std::cmp::max_by_key(self.store.read_update(name, id).await?, newest, VerifiedUpdate::rank);
+        }
+        if log.position() != Some(newest.position()) || !repository.intents.lock().deferred.is_empty() {
+            self.advance_to(
+                repository,
+                log,
+                Goal { head, newest, sources, locked: BTreeSet::new() },
+                false,
+                BTreeSet::new(),
+            )
+            .await?;
+        }
+        // The primary would log the old values of such refs.
+        if repository.intents.lock().deferred.is_empty() {
+            Ok(())
+        } else {
+            Err(RepositoryError::Busy(name.clone()))
+        }
     }
 
     /// Advances the repository from the end of `log` to the `newest` update. Returns whether local changes
@@ -98,12 +167,16 @@ impl Follower {
         &self,
         repository: &LocalRepository,
         log: &mut Log,
-        head: Head,
-        newest: VerifiedUpdate,
+        Goal { head, newest, sources, locked }: Goal,
         mut full_scan: bool,
         unlogged: BTreeSet<String>,
     ) -> Result<bool, RepositoryError> {
-        let (sources, exists) = (self.store.log_sources(head.primary), repository.git.dir().exists());
+        let exists = repository.git.dir().exists();
+        // A former primary may have accepted changes that it never logged.
+        full_scan |=
+            head.primary != self.node && log.last.as_ref().is_none_or(|last| last.signer == self.node);
+        let has_new_snapshot =
+            log.last.as_ref().is_none_or(|last| last.update.snapshot != newest.update.snapshot);
         let last_sequence = log
             .last
             .as_ref()
@@ -118,17 +191,32 @@ impl Follower {
         );
         let mut chain = chain.map_err(|source| self.chain_error(repository, source))?;
         let mut is_complete = false;
-        let mut plan = match self.plan(repository, log, &mut chain, &sources).await {
+        let planned = match self.plan(repository, log, &mut chain, &sources).await {
             // Old updates may be evicted, or signed by an expired member. Fall back to the newest snapshot.
             Err(
                 RepositoryError::Missing { .. }
                 | RepositoryError::Update { source: UpdateError::Invalid(UNKNOWN_SIGNER), .. },
-            )
-            | Ok(None) => {
+            ) => None,
+            plan => plan?,
+        };
+        let has_packs = match &planned {
+            Some(plan) => match self.objects.fetch(&repository.name, &plan.updates, &sources).await {
+                Err(RepositoryError::Missing { .. }) if has_new_snapshot => false,
+                fetched => fetched.map(|()| true)?,
+            },
+            None => false,
+        };
+        let mut plan = match planned {
+            Some(plan) if has_packs => plan,
+            planned => {
                 full_scan = true;
-                let snapshot = self.install_snapshot(repository, chain.head(), &sources).await?;
+                // Within an epoch the log does not fork, so no logged value is a conflict.
+                let baseline =
+                    planned.map(|plan| plan.base).or_else(|| last_sequence.map(|_| log.refs.clone()));
+                let snapshot = self.objects.install_snapshot(repository, chain.head(), &sources).await?;
                 let position = snapshot.last.map(|id| Position { sequence: snapshot.sequence, id });
                 let updates = self.fetch_updates_since(repository, &mut chain, position, &sources).await?;
+                self.objects.fetch(&repository.name, &updates, &sources).await?;
                 let changes_nothing = |update: &Update| {
                     update.changes.is_empty()
                         && update.content().next().is_none()
@@ -142,18 +230,27 @@ impl Follower {
                     && updates.iter().all(|verified| changes_nothing(&verified.update));
                 UpdatePlan {
                     base: snapshot.refs(),
+                    baseline,
                     common_update: None,
                     updates,
                     diverged_refs: BTreeSet::new(),
                 }
             }
-            plan => plan?.expect("None is handled above"),
         };
         // Changes that this node accepted as primary but did not log are kept as conflicts.
         plan.diverged_refs.extend(unlogged);
+        if has_new_snapshot && !repository.name.is_mirror() {
+            let snapshot = std::iter::once(chain.head().update.snapshot);
+            self.store.fetch_content(&repository.name, "the snapshot", snapshot, &sources).await?;
+        }
+        for verified in &plan.updates {
+            self.store
+                .keep(verified.id, &verified.update, has_new_snapshot && verified.id == chain.head().id)
+                .await?;
+        }
         let applied = match is_complete {
             true => Applied::default(),
-            false => self.apply_updates(repository, &plan, full_scan, &sources).await?,
+            false => self.apply_updates(repository, &plan, full_scan, locked).await?,
         };
         if let Some(local_update) = log.last.as_ref().filter(|last| last.signer == self.node) {
             self.cleanup.record_former_log(&repository.name, local_update.id).await?;
@@ -168,6 +265,9 @@ impl Follower {
         plan.updates.into_iter().for_each(|verified| next.advance(verified));
         *log = next;
         self.registry.save_checkpoint(repository, log).await?;
+        if !exists {
+            self.repairs.accept(repository);
+        }
         // Refs that this node lost as primary are restored now.
         repository.state.lock().lost_refs = None;
         let last = log.last.as_ref().expect("the log is not empty");
@@ -208,7 +308,13 @@ impl Follower {
             }
         }
         let updates = chain.after(Some(local_update.position())).cloned().collect();
-        Ok(Some(UpdatePlan { base, common_update: Some(local_update), updates, diverged_refs: undone }))
+        Ok(Some(UpdatePlan {
+            base,
+            baseline: None,
+            common_update: Some(local_update),
+            updates,
+            diverged_refs: undone,
+        }))
     }
 
     /// Fetches the next batch of older updates into the chain.
@@ -241,98 +347,52 @@ impl Follower {
         Ok(chain.after(position).cloned().collect())
     }
 
-    /// Fetches and installs the newest snapshot.
-    async fn install_snapshot(
-        &self,
-        repository: &LocalRepository,
-        newest: &VerifiedUpdate,
-        from: &[NodeId],
-    ) -> Result<Arc<Snapshot>, RepositoryError> {
-        let (name, start) = (&repository.name, Instant::now());
-        let snapshot_blob = newest.update.snapshot;
-        self.store
-            .fetch_blobs(name, "the snapshot", &[(snapshot_blob.blob, Some(snapshot_blob.size_bytes))], from)
-            .await?;
-        let snapshot = self.store.read_snapshot(name, snapshot_blob.blob).await?;
-        self.store.fetch_content(name, "the packs", snapshot.content(), from).await?;
-        let mut sources = Vec::new();
-        for content in snapshot.content() {
-            let (file, offset_bytes) = self.store.open_blob(content.blob).await?;
-            sources.push(Source { file, offset_bytes });
-        }
-        let (path, hook, check) =
-            (repository.git.dir().to_owned(), self.hooks.hook_node(), self.check_first_copy);
-        if path.is_symlink() && !path.exists() {
-            return Err(RepositoryError::Refused(format!(
-                "the repository that {path} links to is gone: restore it, or delete the link so that this node fetches its own copy",
-                path = path.display()
-            )));
-        }
-        let is_new = !path.exists();
-        if is_new {
-            self.integrity.record(repository, Some("")).await?;
-        }
-        let snapshot: Arc<Snapshot> = Arc::new(snapshot);
-        let installed = Arc::clone(&snapshot);
-        blocking(move || install(&path, &installed, &sources, &hook, check)).await?;
-        if is_new && check {
-            self.integrity.record(repository, None).await?;
-        }
-        let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
-        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::info!(repository = %name, refs = snapshot.refs.len(), bytes, ms, "created a replica");
-        Ok(snapshot)
-    }
-
-    /// Fetches the packs of the updates, checks connectivity, and updates the refs.
+    /// Installs the packs of the updates, checks connectivity, and updates the refs that no forwarded push has locked.
     async fn apply_updates(
         &self,
         repository: &LocalRepository,
         plan: &UpdatePlan,
         full_scan: bool,
-        sources: &[NodeId],
+        mut locked: BTreeSet<String>,
     ) -> Result<Applied, RepositoryError> {
-        let content = plan.updates.iter().flat_map(|verified| verified.update.content());
-        self.store.fetch_content(&repository.name, "a pack", content, sources).await?;
-        let packs: Vec<SizedBlob> = plan.updates.iter().filter_map(|verified| verified.update.pack).collect();
-        let mut files = Vec::with_capacity(packs.len());
-        for pack in &packs {
-            let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
-            files.push((file, offset_bytes, pack.size_bytes));
-        }
-        for verified in &plan.updates {
-            self.store.install_lfs_files(&repository.git, &verified.update.lfs_files).await?;
-        }
+        let quarantine = self.objects.index(&repository.git, &plan.updates).await?;
+        let deferred = repository.intents.lock().deferred.clone();
+        locked.extend(repository.intents.lock().forwarded_refs());
         let mut refs = plan.base.clone();
         plan.updates.iter().for_each(|verified| verified.update.apply(&mut refs));
         let changed =
             plan.updates.iter().flat_map(|verified| &verified.update.changes).map(|change| &change.name);
-        let mut names: BTreeSet<String> = changed.chain(&plan.diverged_refs).cloned().collect();
+        let mut names: BTreeSet<String> =
+            changed.chain(&plan.diverged_refs).chain(&deferred).cloned().collect();
+        let aliases = Vec::from_iter(
+            symbolic_refs(&refs).filter(|(_, target)| locked.contains(target)).map(|(name, _)| name),
+        );
         let last = plan.updates.last().or(plan.common_update.as_ref());
         let head = last.map(|last| last.update.head.clone()).unwrap_or_default();
-        let (git, node, base_refs) = (repository.git.clone(), self.node.short(), plan.base.clone());
+        let git = repository.git.clone();
+        let node = self.node.short();
+        let base_refs = plan.baseline.as_ref().unwrap_or(&plan.base).clone();
         let is_mirror = repository.name.is_mirror();
         let has_diverged = full_scan || !plan.diverged_refs.is_empty();
-        blocking(move || {
+        let (applied, skipped) = blocking(move || {
             // The forge has everything that a mirror has, so no local value is worth a conflict ref.
-            let base_refs = if is_mirror && has_diverged { git.refs(None)? } else { base_refs };
+            let mut base_refs = if is_mirror && has_diverged { git.refs(None)? } else { base_refs };
+            base_refs.extend(git.refs(Some(&Vec::from_iter(deferred.iter().map(String::as_str))))?);
             if full_scan {
                 names.extend(refs.keys().cloned());
                 // Local conflict refs stay until the primary has them.
                 let own_prefix = format!("{CONFLICTS}{node}/");
                 names.extend(git.refs(None)?.into_keys().filter(|name| !name.starts_with(&own_prefix)));
             }
-            let wanted: BTreeMap<String, Option<Oid>> = names
+            let mut wanted: BTreeMap<String, Option<Oid>> = names
                 .into_iter()
                 .map(|name| (refs.get(&name).copied(), name))
                 .map(|(oid, name)| (name, oid))
                 .collect();
-            let quarantine = Quarantine::new(&git)?;
-            for (pack, offset_bytes, size_bytes) in &files {
-                quarantine.index_pack(pack, *offset_bytes, *size_bytes)?;
-            }
             quarantine.check_connected(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
             let keep_guard = quarantine.migrate()?;
+            let skipped =
+                locked.into_iter().chain(aliases).filter(|name| wanted.remove(name).is_some()).collect();
             let applied = git.apply(&DesiredRefs {
                 baseline: &base_refs,
                 refs: wanted,
@@ -341,9 +401,11 @@ impl Follower {
                 stale_lock_age: STALE_LOCK_AGE,
             })?;
             drop(keep_guard);
-            Ok(applied)
+            Ok((applied, skipped))
         })
-        .await
+        .await?;
+        repository.intents.lock().deferred = skipped;
+        Ok(applied)
     }
 
     /// Catches up a primary that was restored from a backup, by applying its own later updates. Otherwise it
@@ -373,7 +435,15 @@ impl Follower {
         tracing::warn!(repository = %name, sequence = newest.update.sequence, "this primary is behind its own log and fetches the later pushes");
         // If the old entries are gone, start from the newest snapshot.
         *log = self.store.load_log(&repository.name, checkpoint, &sources).await.unwrap_or_default();
-        self.advance_to(repository, log, head, newest, false, BTreeSet::new()).await?;
+        self.repairs.run(repository, log, &sources).await?;
+        self.advance_to(
+            repository,
+            log,
+            Goal { head, newest, sources, locked: BTreeSet::new() },
+            false,
+            BTreeSet::new(),
+        )
+        .await?;
         // The fetched updates are not pinned, so a new snapshot is due.
         log.snapshot_signer = None;
         Ok(true)

@@ -20,6 +20,7 @@ use super::journal::Journal;
 use super::log::LogStore;
 use super::offer::Offers;
 use super::primary::Primary;
+use super::purge::Purges;
 use super::registry::{LocalRepository, Registry, RepositoryState};
 use super::removal::Cleanup;
 use super::replica::Follower;
@@ -75,6 +76,7 @@ pub(super) struct Scheduler {
     pub(super) offers: Arc<Offers>,
     pub(super) takeovers: Arc<Takeovers>,
     pub(super) failover: Arc<Failover>,
+    pub(super) purges: Arc<Purges>,
     pub(super) status: Arc<StatusReporter>,
 }
 
@@ -84,12 +86,14 @@ impl Scheduler {
         for name in self.registry.stored_names().await? {
             let repository = self.registry.get_or_insert(&name);
             // The status may be requested before the log is loaded.
-            if let Ok(Some(last)) = self.registry.checkpoint(&name).await
+            let log = repository.log.lock().await;
+            if log.last.is_none()
+                && let Ok(Some(last)) = self.registry.checkpoint(&name).await
                 && let Ok(last) = self.store.read_update(&name, last).await
             {
-                let mut state = repository.state.lock();
-                (state.sequence, state.newest_sequence) = (last.update.sequence, last.update.sequence);
+                repository.note_update(&last);
             }
+            repository.state.lock().purged = self.store.archive(&name).purged();
         }
         self.journal.load(&self.registry).await?;
         self.integrity.load(&self.registry).await
@@ -112,6 +116,7 @@ impl Scheduler {
                 }
             });
         }
+        spawn_loop("repository_primaries", &self.failover, Failover::watch_loop);
         spawn_loop("idle_repositories", &self.registry, watch_idle);
         spawn_loop("repositories", &self, Self::schedule_loop);
     }
@@ -121,7 +126,7 @@ impl Scheduler {
             self.status.track_absent_members();
             for (name, head) in self.heads.all() {
                 let repository = self.registry.get_or_insert(&name);
-                self.failover.monitor_primary(&repository, head);
+
                 if self.claim_if_due(&repository, head) {
                     let this = Arc::clone(&self);
                     velo_runtime::spawn(async move { this.synchronise(repository, head).await });
@@ -140,10 +145,16 @@ impl Scheduler {
         let is_primary = head.primary == self.node;
         let (reported, paused) = {
             let intents = repository.intents.lock();
-            let reported = !intents.committed().is_empty() || is_primary && intents.has_abandoned();
+            let has_unlocked_refs = !is_primary
+                && !intents.deferred.is_empty()
+                && intents.deferred.is_disjoint(&intents.forwarded_refs());
+            let reported = !intents.committed().is_empty() || intents.has_abandoned() || has_unlocked_refs;
             // While another node takes over, nothing is added to the log.
-            (reported, intents.is_forwarding() || is_primary && intents.is_closed())
+            (reported, is_primary && intents.is_closed())
         };
+        let reported = reported || self.purges.due(repository).is_some();
+        // A takeover must not wait for fetches from the lost primary.
+        let paused = paused || !is_primary && repository.term_lock.try_lock().is_err();
         let mut state = repository.state.lock();
         let now = Instant::now();
         let behind = !is_primary && state.synced_head != Some(head.id);
@@ -171,10 +182,11 @@ impl Scheduler {
                 fingerprint.filter(|_| has_hooks).map(|files| (head, Arc::new(files)));
         }
         if head.primary == self.node {
-            self.sync_primary(repository, scan).await
+            self.sync_primary(repository, scan).await?;
         } else {
-            self.sync_replica(repository, scan).await
+            self.sync_replica(repository, scan).await?;
         }
+        self.purges.maintain(repository).await
     }
 
     async fn synchronise(self: Arc<Self>, repository: Arc<LocalRepository>, head: Head) {
@@ -196,6 +208,7 @@ impl Scheduler {
             }
             Err(error) => {
                 state.idle = None;
+                state.is_compared &= !matches!(error, RepositoryError::Git(_));
                 state.failing_since.get_or_insert_with(Instant::now);
                 let text = error.to_string();
                 if state.problem.as_ref() != Some(&text) {
@@ -216,9 +229,12 @@ impl Scheduler {
         repository: &Arc<LocalRepository>,
         scan: bool,
     ) -> Result<(), RepositoryError> {
-        if !repository.git.dir().is_dir() {
+        // The disk of a linked repository may only be unmounted. Any other one is rebuilt from its log.
+        let dir = repository.git.dir();
+        if !dir.is_dir() && (dir.is_symlink() || repository.name.is_mirror()) {
             return Err(RepositoryError::NoLocalCopy(repository.name.clone()));
         }
+        self.takeovers.quorums.confirm(repository).await?;
         let recovered = self.journal.complete_abandoned(repository).await?;
         self.primary.log_changes(repository, scan || recovered).await?;
         if scan {
@@ -252,6 +268,7 @@ impl Scheduler {
         if is_new && !self.is_wanted_here(repository, scan).await? {
             return Ok(());
         }
+        let is_first_copy = repository.recent.borrow().last().is_none();
         // A former primary becomes a replica only if etcd confirms the takeover.
         let was_primary = !is_new && self.was_primary(repository).await;
         if was_primary || !is_new && scan {
@@ -262,12 +279,20 @@ impl Scheduler {
                 Ok(false) => {}
             }
         }
+        if !is_new {
+            self.journal.complete_abandoned(repository).await?;
+        }
         let has_conflicts = self.follower.follow_log(repository, scan).await?;
         // This node may have become the primary while it waited for the log.
         if self.heads.get(&repository.name)?.primary == self.node {
             return Ok(());
         }
         if is_new {
+            // It has started from a snapshot without the purged objects.
+            if let Some(first) = self.purges.due(repository).filter(|_| is_first_copy) {
+                self.store.archive(&repository.name).set_purged(Some(first))?;
+                repository.state.lock().purged = Some(first);
+            }
             velo_runtime::spawn(Arc::clone(&self.integrity).check_in_background(Arc::clone(repository)));
         }
         if (scan || has_conflicts) && !repository.name.is_mirror() {

@@ -1,4 +1,4 @@
-//! The status of repositories: where they are, how up to date each node is, and their problems.
+//! The status of repositories: where they are, and how up to date each node is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,32 +6,24 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use velo_api::Severity;
+
 use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_git::RepositoryName;
-use velo_object::NodeId;
-use velo_object::plural;
-use velo_peers::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
+use velo_object::{Failure, NodeId};
+use velo_peers::payloads::{CopyStatus, Progress};
 
-use super::client::Client;
 use super::error::RepositoryError;
 use super::heads::Heads;
 use super::registry::Registry;
+use super::survey::{BEHIND_FORGE, CUT_OFF, Survey, elapsed_ms};
 
 /// Maximum number of concurrent status requests.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
-/// Time for which a failure must persist before the status reports it. Most failures are transient.
-const REPORT_DELAY: Duration = Duration::from_secs(10);
-/// Maximum number of conflicts in a status.
-const MAX_CONFLICTS: usize = 100;
-
 /// Time that replicas get to apply an update before their progress is recorded.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
-/// The start of the problem of a mirror whose last update has failed. Replicas recognise it.
-const BEHIND_FORGE: &str = "possibly behind its forge: ";
-/// Time for which a list waits for the primaries of its mirrors.
+/// Time for which a list waits for the primaries.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Gives a replica the problem of its primary if that cannot update the mirror.
@@ -40,8 +32,38 @@ fn inherit_problem(replica: &mut CopyStatus, primary: &CopyStatus) {
     replica.problem = replica.problem.take().or(problem.cloned());
 }
 
-fn elapsed_ms(since: Instant) -> u64 {
-    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+/// Returns the status of each copy, compared with the newest update that any node reports.
+fn compare(
+    primary: NodeId,
+    responses: Vec<(NodeId, Result<Progress, Failure>)>,
+) -> Vec<(NodeId, Result<CopyStatus, String>)> {
+    let progress = || responses.iter().filter_map(|(node, progress)| Some((*node, progress.as_ref().ok()?)));
+    let of_primary = progress().find(|(node, _)| *node == primary).map(|(_, progress)| progress.clone());
+    let newest = progress().filter_map(|(_, progress)| progress.applied).max().unwrap_or_default();
+    let status = |node, progress: Progress| {
+        let mut copy = progress.copy?;
+        let lacks_push =
+            node != primary && of_primary.as_ref().is_some_and(|primary| primary.has_unlogged_pushes);
+        if progress.applied < Some(newest) || lacks_push {
+            copy.behind_updates =
+                copy.behind_updates.max(newest.sequence.saturating_sub(copy.sequence)).max(1);
+            copy.behind_ms = copy.behind_ms.max(1);
+        }
+        match of_primary.as_ref().and_then(|primary| primary.copy.as_ref()) {
+            Some(primary) => inherit_problem(&mut copy, primary),
+            None => copy.problem = copy.problem.or_else(|| Some(CUT_OFF.to_owned())),
+        }
+        Some(copy)
+    };
+    let copies = responses.into_iter().filter_map(|(node, response)| {
+        Some((
+            node,
+            response.map(|progress| status(node, progress)).map_err(|failure| failure.message).transpose()?,
+        ))
+    });
+    let mut copies = Vec::from_iter(copies);
+    copies.sort_by_key(|(node, _)| (*node != primary, *node));
+    copies
 }
 
 /// The copies of a repository in the cluster.
@@ -57,7 +79,7 @@ pub(super) struct StatusReporter {
     pub(super) cluster: Arc<Cluster>,
     pub(super) heads: Arc<Heads>,
     pub(super) registry: Arc<Registry>,
-    pub(super) client: Arc<Client>,
+    pub(super) survey: Arc<Survey>,
     /// The members that are unreachable without having stopped, with their zone and the time of detection.
     pub(super) absent: Mutex<BTreeMap<NodeId, (String, Instant)>>,
     /// Serialises background requests, so that many repositories do not flood the other nodes.
@@ -108,73 +130,27 @@ impl StatusReporter {
         copies.collect()
     }
 
-    /// Returns the status of the local copy, if there is one.
-    pub(super) fn local_copy(&self, name: &RepositoryName) -> Option<CopyStatus> {
-        let repository = self.registry.find(name)?;
-        let primary = self.heads.get(name).ok().map(|head| head.primary);
-        let cut_off_since = primary.and_then(|primary| Some(self.absent.lock().get(&primary)?.1));
-        let cut_off = || cut_off_since.map(|_| "possibly behind: the primary is unreachable".to_owned());
-        let state = repository.state.lock();
-        if !repository.git.dir().is_dir() && state.problem.is_none() {
-            return None;
-        }
-        // A damaged copy reports sequence 0, so that failover skips it.
-        let sequence = if state.damage.is_some() { 0 } else { state.sequence };
-        let lost = || {
-            let (missing, total) = state.lost_refs?;
-            let (total, have) =
-                (plural::count(total as u64, "ref"), plural::agree(missing as u64, "has", "have"));
-            Some(format!(
-                "{missing} of {total} {have} disappeared here without a push; the replicas keep them"
-            ))
-        };
-        Some(CopyStatus {
-            sequence,
-            behind_updates: state.newest_sequence.saturating_sub(sequence),
-            behind_ms: state.behind_since.or(cut_off_since).map_or(0, elapsed_ms),
-            acknowledgement: state.acknowledgement.unwrap_or_default(),
-            problem: state
-                .damage
-                .clone()
-                .or_else(lost)
-                .or_else(|| state.problem.clone())
-                .or_else(cut_off)
-                .or_else(|| {
-                    let failure = state.forge_problem.as_ref().filter(|_| primary == Some(self.node))?;
-                    Some(format!("{BEHIND_FORGE}{}", failure.message))
-                }),
-            conflicts: state.conflicts.iter().take(MAX_CONFLICTS).cloned().collect(),
-        })
-    }
-
     /// Returns all repositories, each with its primary and the status of the local copy.
     pub(super) fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
         let heads = self.heads.all().into_iter();
-        heads.map(|(name, head)| (name.clone(), head.primary, self.local_copy(&name))).collect()
+        heads.map(|(name, head)| (name.clone(), head.primary, self.survey.local_copy(&name))).collect()
     }
 
-    /// Like [`Self::list`], and asks the primaries of mirrors whether they are current.
+    /// Like [`Self::list`], and compares each copy with its primary.
     pub(super) async fn confirmed_list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
         let deadline = tokio::time::Instant::now() + LIST_TIMEOUT;
         let confirm = |(name, primary, mut copy): (RepositoryName, NodeId, Option<CopyStatus>)| async move {
-            if let Some(copy) = copy
-                .as_mut()
-                .filter(|copy| name.is_mirror() && primary != self.node && copy.problem.is_none())
-            {
-                let request =
-                    self.client.request(primary, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT);
-                let response = tokio::select! {
+            if primary != self.node && copy.as_ref().is_some_and(|copy| copy.problem.is_none()) {
+                let mut responses = tokio::select! {
                     biased;
-                    () = tokio::time::sleep_until(deadline) => None,
-                    response = request => response.ok(),
+                    () = tokio::time::sleep_until(deadline) => Vec::new(),
+                    responses = self.survey.ask(&name, vec![primary], 0, CALL_TIMEOUT) => responses,
                 };
-                match response {
-                    Some(RepositoryResponse::CopyStatus(Some(status))) => inherit_problem(copy, &status),
-                    _ => {
-                        copy.problem =
-                            Some("possibly behind: the primary has not responded in time".to_owned())
-                    }
-                }
+                responses.push((self.node, Ok(self.survey.local(&name))));
+                copy = compare(primary, responses)
+                    .pop()
+                    .filter(|(node, _)| *node == self.node)
+                    .and_then(|(_, copy)| copy.ok());
             }
             (name, primary, copy)
         };
@@ -189,82 +165,26 @@ impl StatusReporter {
         &self,
         name: &RepositoryName,
     ) -> Result<ClusterStatus, RepositoryError> {
+        self.heads.get(name)?;
+        let mut responses = self.survey.ask(name, self.cluster.reachable_members(), 0, CALL_TIMEOUT).await;
+        responses.push((self.node, Ok(self.survey.local(name))));
         let primary = self.heads.get(name)?.primary;
-        let others = self.cluster.reachable_members();
-        let responses = others.into_iter().map(|node| async move {
-            let copy =
-                self.client.request(node, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT).await;
-            match copy {
-                Ok(RepositoryResponse::CopyStatus(copy)) => Some((node, Ok(copy?))),
-                Ok(_) => None,
-                Err(failure) => Some((node, Err(failure.message))),
-            }
-        });
-        let responses: Vec<_> =
-            stream::iter(responses).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
-        let local = self.local_copy(name).map(|copy| (self.node, Ok(copy)));
-        let mut copies: Vec<_> = local.into_iter().chain(responses.into_iter().flatten()).collect();
+        let mut copies = compare(primary, responses);
         if let Some(repository) = self.registry.find(name) {
             let sequences =
                 copies.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref().ok()?.sequence)));
             repository.state.lock().confirmed.extend(sequences);
-        }
-        copies.sort_by_key(|(node, _)| (*node != primary, *node));
-        if let [(_, Ok(first)), others @ ..] = &mut copies[..] {
-            others
-                .iter_mut()
-                .filter_map(|(_, copy)| copy.as_mut().ok())
-                .for_each(|copy| inherit_problem(copy, first));
+            // Such a primary may have been restored from a snapshot, or been replaced.
+            let is_alone = repository.state.lock().confirmed.keys().all(|node| *node == self.node);
+            let has_replicas = copies.len() > 1 || !self.absent_copies(name, primary).is_empty();
+            if let Some((_, Ok(copy))) = copies.first_mut().filter(|_| {
+                is_alone && has_replicas && !name.is_mirror() && !repository.state.lock().is_confirmed
+            }) {
+                copy.problem.get_or_insert_with(|| {
+                    "possibly behind: no replica has responded since this node has started".to_owned()
+                });
+            }
         }
         Ok(ClusterStatus { primary, copies })
-    }
-
-    /// Returns the problems of the local repositories, each with its remedy.
-    pub(super) fn repository_problems(&self) -> Vec<(Severity, String)> {
-        let mut problems = Vec::new();
-        for (name, head) in self.heads.all() {
-            let Some(repository) = self.registry.find(&name) else { continue };
-            let (path, is_primary) = (repository.git.dir(), head.primary == self.node);
-            if is_primary && !path.is_dir() {
-                let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
-                problems.push((
-                    Severity::Error,
-                    format!(
-                        "the repository `{name}`, whose primary is this node, is gone from {}: restore it (check that its disk is mounted), or run `velo repo promote --force {name}` on a node that has a replica; the replicas keep what they have",
-                        target.display()
-                    ),
-                ));
-                continue;
-            }
-            let state = repository.state.lock();
-            if let Some((missing, total)) = state.lost_refs.filter(|_| is_primary) {
-                let (total, have) =
-                    (plural::count(total as u64, "ref"), plural::agree(missing as u64, "has", "have"));
-                problems.push((
-                    Severity::Error,
-                    format!(
-                        "{missing} of {total} of the repository `{name}` {have} disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
-                        path.display()
-                    ),
-                ));
-            }
-            if let Some(problem) = state.forge_problem.as_ref().filter(|_| is_primary) {
-                problems.push((
-                    Severity::Warning,
-                    format!("the mirror `{}` is {BEHIND_FORGE}{}", name.base(), problem.message),
-                ));
-            }
-            let persists = state.failing_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY);
-            if let Some(damage) = &state.damage {
-                let text = format!(
-                    "the repository `{name}` is damaged on this node ({damage}): repair it, then run `velo repo verify {name}`"
-                );
-                problems.push((Severity::Error, text));
-            } else if let Some(problem) = state.problem.as_ref().filter(|_| persists) {
-                let severity = if is_primary { Severity::Error } else { Severity::Warning };
-                problems.push((severity, format!("the repository `{name}`: {problem}")));
-            }
-        }
-        problems
     }
 }

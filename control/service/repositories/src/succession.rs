@@ -120,7 +120,7 @@ impl Succession {
         }
         match self.heads.head_as_primary(name) {
             Ok(_) => Err(Failure::unavailable("this node has not heard from the new primary yet")),
-            Err(_) => Ok(()),
+            Err(_) => self.confirm_replica(name, primary, successors).await,
         }
     }
 
@@ -130,8 +130,15 @@ impl Succession {
         primary: NodeId,
         successors: &Successors,
     ) -> Result<(), Failure> {
+        if let Some(id) = self.heads.term(name).0.replicas.filter(|_| !self.heads.lacks_terms(primary))
+            && self.takeovers.quorums.replicas.get(id).await?.nodes().contains(&self.cluster.node)
+        {
+            return Err(Failure::unavailable(format!(
+                "its quorum still counts on this node, until its primary records other replicas: see `velo repo status {name}`"
+            )));
+        }
         // After a start, the sequence number is 0 until the log is loaded.
-        let own = self.status.local_copy(name).map(|copy| copy.sequence);
+        let own = self.status.survey.local_copy(name).map(|copy| copy.sequence);
         let Some(own) = own.or_else(|| self.status.registry.repository_path(name).is_dir().then_some(0))
         else {
             return Ok(());
@@ -164,7 +171,8 @@ impl Succession {
     pub async fn promote(&self, name: RepositoryName) -> Result<bool, Failure> {
         let takeovers = Arc::clone(&self.takeovers);
         let key = name.clone();
-        let promote = async move { Ok(takeovers.promote_repository(&name, TakeoverMode::Handover).await?) };
+        let promote =
+            async move { Ok(takeovers.promote_repository(&name, TakeoverMode::Handover).await.map(drop)?) };
         Ok(self.promotions.poll(key, RESPONSE_TIME, promote).await.transpose()?.is_some())
     }
 
@@ -183,7 +191,7 @@ impl Succession {
             if promoted.is_ok() || is_last_attempt {
                 self.cluster.peers().velod.metadata_put(TABLE, name.base().as_bytes(), None).await?;
             }
-            result = result.and(promoted);
+            result = result.and(promoted.map(drop));
         }
         Ok(result?)
     }

@@ -15,17 +15,19 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_git::RepositoryName;
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, Failure, NodeId};
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::client::{Client, LOG_WRITE_TIMEOUT};
+use super::election::{Elections, Mandate};
 use super::error::RepositoryError;
 use super::etcd::Entry;
-use super::heads::Heads;
+use super::heads::{Head, Heads};
 use super::integrity::Integrity;
 use super::journal::Journal;
 use super::log::LogStore;
 use super::primary::Primary;
+use super::quorum::Quorums;
 use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 
@@ -56,6 +58,8 @@ pub(super) struct Takeovers {
     pub(super) client: Arc<Client>,
     pub(super) follower: Arc<Follower>,
     pub(super) primary: Arc<Primary>,
+    pub(super) quorums: Arc<Quorums>,
+    pub(super) elections: Elections,
 }
 
 impl Takeovers {
@@ -68,6 +72,7 @@ impl Takeovers {
     ) -> Result<BlobId, RepositoryError> {
         let repository = self.registry.get_or_insert(name);
         self.restore_primary_from_etcd(&repository).await?;
+        self.quorums.confirm(&repository).await?;
         let successor = repository.state.lock().handed_over;
         if successor.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
             return Err(RepositoryError::HandoverInProgress(name.clone()));
@@ -120,85 +125,175 @@ impl Takeovers {
         Err(RepositoryError::Busy(repository.name.clone()))
     }
 
-    /// Makes this node the primary.
+    /// Makes this node the primary. Returns a warning if that may have lost pushes.
     pub(super) async fn promote_repository(
         &self,
         name: &RepositoryName,
         mode: TakeoverMode,
-    ) -> Result<(), RepositoryError> {
-        let (initial_head, primary) = self.heads.current_primary(name).await?;
-        if initial_head.primary == self.node && primary == self.node {
-            return Ok(());
-        }
-        self.heads.check_may_be_primary()?;
+    ) -> Result<Option<String>, RepositoryError> {
+        let expected = self.heads.get(name)?;
         let repository = self.registry.get_or_insert(name);
+        let _term = repository.term_lock.lock().await;
+        let (head, primary) = self.heads.current_primary(name).await?;
+        if mode == TakeoverMode::Failover && head.epoch != expected.epoch {
+            return Ok(None);
+        }
+        let is_own = head.primary == self.node && primary == self.node;
+        if is_own {
+            let is_in_office =
+                !self.quorums.is_replaced(&repository, head) && repository.state.lock().is_confirmed;
+            if is_in_office || !self.elections.needs_quorum(&repository) {
+                return Ok(None);
+            }
+        } else {
+            self.heads.check_may_be_primary()?;
+        }
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NoLocalCopy(name.clone()));
         }
         if self.restore_primary_from_etcd(&repository).await? {
-            return Ok(());
+            return Ok(None);
         }
         // The check can be slow, so it runs before the primary stops accepting pushes.
         self.integrity.ensure_intact(&repository).await?;
+        let handed_over = match is_own || mode == TakeoverMode::Failover {
+            true => None,
+            false => self.request_handover(&repository, primary, mode).await?,
+        };
+        let start = Instant::now();
+        self.follow(&repository, primary, handed_over).await?;
+        let mut silent = None;
+        let mandate = match self.elect(&repository, mode, handed_over.is_some(), head).await {
+            Ok(Some(mandate)) => mandate,
+            _ if mode == TakeoverMode::Forced && handed_over.is_none() => {
+                let (mandate, nodes) = self.elections.force(&repository, head).await?;
+                silent = Some(nodes);
+                mandate
+            }
+            Err(error) if mode != TakeoverMode::Forced => return Err(error),
+            _ => Mandate::default(),
+        };
+        let mut log = repository.log.lock().await;
+        match self.follower.prepare_takeover(&repository, &mut log, mandate.newer).await {
+            Err(RepositoryError::Missing { .. }) if mode == TakeoverMode::Forced => {
+                silent.get_or_insert_default().extend(mandate.newer.map(|(node, _)| node));
+                self.follower.prepare_takeover(&repository, &mut log, None).await?;
+            }
+            prepared => prepared?,
+        }
+        let last = log.last.clone().ok_or_else(|| RepositoryError::NoLocalCopy(name.clone()))?;
+        let head = self.heads.get(name)?;
+        // Unless an election has stopped it, the former primary soon accepts pushes again.
+        let is_late = mandate.epoch.is_none()
+            && handed_over
+                .is_some_and(|id| id != last.id || head.id != id || start.elapsed() > HANDOVER_WINDOW / 2);
+        if is_late || last.rank() < mandate.required && silent.is_none() {
+            return Err(RepositoryError::Busy(name.clone()));
+        }
+        self.claim_in_etcd(name, last.id, primary, mode).await?;
+        self.become_primary(&repository, last.id, head, mandate.epoch).await?;
+        tracing::warn!(repository = %name, sequence = last.update.sequence, "this node is the primary now");
+        // Force a full scan, which logs local refs that the log lacks.
+        repository.state.lock().last_scan = None;
+        self.wakeup.notify_one();
+        // The former primary may be the only holder of the log so far.
+        self.primary.renew_snapshot(&repository, &mut log).await?;
+        Ok(silent.filter(|nodes| !nodes.is_empty() && !name.is_mirror()).map(|nodes| format!(
+"`{name}` continues from update {}. Later pushes, even acknowledged ones, may exist only on {}. They are not on their branches now, and appear under refs/velo/conflict/ if those nodes return",
+last.update.sequence, self.heads.list_nodes(nodes.into_iter()))))
+    }
+
+    /// Returns the last update of a primary that has stopped accepting pushes, or `None` if this node may go on without that.
+    async fn request_handover(
+        &self,
+        repository: &LocalRepository,
+        primary: NodeId,
+        mode: TakeoverMode,
+    ) -> Result<Option<BlobId>, RepositoryError> {
+        let name = &repository.name;
         // Probe first, so that an unreachable primary does not cost the long handover timeout.
-        let probe =
-            self.client.request(primary, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT).await;
-        let handed_over = match probe {
+        let response = match self
+            .client
+            .request(primary, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT)
+            .await
+        {
             Ok(_) => {
                 self.client
                     .request(primary, RepositoryRequest::HandOver(name.clone()), LOG_WRITE_TIMEOUT)
                     .await
             }
-            Err(reason) => Err(reason),
+            Err(_) if self.elections.needs_quorum(repository) && !self.heads.lacks_terms(primary) => {
+                return Ok(None);
+            }
+            failed => failed,
         };
+        let failure = match response {
+            Ok(RepositoryResponse::Head(last)) => return Ok(Some(last)),
+            _ if mode == TakeoverMode::Forced => return Ok(None),
+            Ok(_) => Failure::unavailable("unexpected response"),
+            Err(failure) => failure,
+        };
+        Err(RepositoryError::PrimaryUnreachable {
+            name: name.clone(),
+            primary: self.heads.describe_node(&primary),
+            reason: failure.message,
+        })
+    }
+
+    /// Applies as much of the old primary's log as this node can get.
+    async fn follow(
+        &self,
+        repository: &Arc<LocalRepository>,
+        primary: NodeId,
+        handed_over: Option<BlobId>,
+    ) -> Result<(), RepositoryError> {
         let start = Instant::now();
         // Let Git finish the pushes that this node has forwarded.
-        while repository.intents.lock().is_forwarding() && start.elapsed() < HANDOVER_WINDOW / 4 {
+        while !repository.intents.lock().forwarded_refs().is_empty() && start.elapsed() < HANDOVER_WINDOW / 4
+        {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let mut handed_over_head = None;
-        match handed_over.map_err(|failure| failure.message) {
-            Ok(RepositoryResponse::Head(last)) => {
-                handed_over_head = Some(last);
-                self.heads.wait_for(name, last, primary).await?;
-                _ = self.follower.follow_log(&repository, false).await?;
-            }
-            Err(reason) if mode == TakeoverMode::Handover => {
-                let primary = self.heads.describe_node(&primary);
-                return Err(RepositoryError::PrimaryUnreachable { name: name.clone(), primary, reason });
-            }
-            // This node still considers itself the primary, so there is no log to follow. It keeps its
-            // unlogged changes.
-            _ if initial_head.primary == self.node => {}
-            _ => {
-                // A local failure, such as a ref lock, must not drop updates that have arrived. After other
-                // errors, continue with the current state.
-                let followed = self.follower.follow_log(&repository, false).await;
-                if let Err(error @ (RepositoryError::Git(_) | RepositoryError::Velod(_))) = followed {
-                    return Err(error);
-                }
-            }
+        if let Some(last) = handed_over {
+            self.heads.wait_for(&repository.name, last, primary).await?;
+            return self.follower.follow_log(repository, false).await.map(drop);
         }
-        let mut log = repository.log.lock().await;
-        self.follower.ensure_loaded(&repository, &mut log, initial_head).await?;
-        let last = log.position().ok_or_else(|| RepositoryError::NoLocalCopy(name.clone()))?;
-        let head = self.heads.get(name)?;
-        if head.primary == self.node && initial_head.primary != self.node {
-            // A concurrent promotion has succeeded.
+        // The election finds the updates that matter.
+        if self.elections.needs_quorum(repository) {
             return Ok(());
         }
-        // This node must have the complete log before the former primary accepts pushes again.
-        let is_caught_up = |handed_over_head| {
-            handed_over_head == last.id && head.id == last.id && start.elapsed() <= HANDOVER_WINDOW / 2
-        };
-        if !handed_over_head.is_none_or(is_caught_up) {
-            return Err(RepositoryError::Busy(name.clone()));
+        // A local failure, such as a ref lock, must not drop updates that have arrived.
+        match self.follower.follow_log(repository, false).await {
+            Err(error @ (RepositoryError::Git(_) | RepositoryError::Velod(_))) => Err(error),
+            _ => Ok(()),
         }
+    }
+
+    /// Runs an election if this takeover needs one. Without `ack quorum`, an operator needs no voters.
+    async fn elect(
+        &self,
+        repository: &LocalRepository,
+        mode: TakeoverMode,
+        is_handed_over: bool,
+        head: Head,
+    ) -> Result<Option<Mandate>, RepositoryError> {
+        let is_needed = self.elections.needs_quorum(repository)
+            && (repository.needs_quorum() || !is_handed_over)
+            || mode == TakeoverMode::Failover && self.elections.has_voters(repository);
+        if is_needed { self.elections.run(repository, head).await.map(Some) } else { Ok(None) }
+    }
+
+    /// Replaces `primary` in etcd, if that is configured.
+    async fn claim_in_etcd(
+        &self,
+        name: &RepositoryName,
+        last: BlobId,
+        primary: NodeId,
+        mode: TakeoverMode,
+    ) -> Result<(), RepositoryError> {
         if let Some(etcd) = self.heads.etcd() {
             let etcd_entry = etcd.read(name).await?;
-            let next = Entry { primary: self.node, head: last.id };
-            if mode == TakeoverMode::Failover
-                && etcd_entry.is_some_and(|etcd_entry| etcd_entry.head != last.id)
+            let next = Entry { primary: self.node, head: last };
+            if mode == TakeoverMode::Failover && etcd_entry.is_some_and(|etcd_entry| etcd_entry.head != last)
             {
                 return Err(RepositoryError::Refused(format!(
                     "the newest update of `{name}` has not reached this node: `velo repo promote --force {name}` continues without it"
@@ -217,13 +312,6 @@ impl Takeovers {
                 return Err(self.heads.not_primary(name, primary));
             }
         }
-        self.become_primary(&repository, last.id, head.version).await?;
-        tracing::warn!(repository = %name, sequence = last.sequence, "this node is the primary now");
-        // The former primary may be the only holder of the log so far.
-        self.primary.renew_snapshot(&repository, &mut log).await?;
-        // Force a full scan, which logs local refs that the log lacks.
-        repository.state.lock().last_scan = None;
-        self.wakeup.notify_one();
         Ok(())
     }
 
@@ -232,11 +320,14 @@ impl Takeovers {
         &self,
         repository: &LocalRepository,
         update: BlobId,
-        version: u64,
+        head: Head,
+        elected_epoch: Option<u64>,
     ) -> Result<(), RepositoryError> {
         repository.intents.lock().closed_until = None;
         repository.state.lock().handed_over = None;
-        self.heads.take_over(&repository.name, update, version).await
+        self.heads.take_over(&repository.name, update, head, elected_epoch).await?;
+        repository.state.lock().is_confirmed = true;
+        Ok(())
     }
 
     /// Takes over the log's name if etcd lists this node as primary but the name does not. That happens after
@@ -267,7 +358,7 @@ impl Takeovers {
                 .load_log(&repository.name, etcd_entry.head, &self.store.log_sources(head.primary))
                 .await?;
         }
-        self.become_primary(repository, etcd_entry.head, head.version).await?;
+        self.become_primary(repository, etcd_entry.head, head, None).await?;
         tracing::warn!(repository = %name, "this node is the primary according to etcd");
         self.primary.renew_snapshot(repository, &mut log).await.map(|()| true)
     }

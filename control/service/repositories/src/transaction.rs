@@ -9,12 +9,12 @@ use velo_api::ChangePhase;
 use velo_git::{Oid, RepositoryName, check_ref_name};
 use velo_object::{BlobId, NodeId};
 
-use super::acknowledgement::Acknowledgements;
 use super::error::RepositoryError;
 use super::heads::Heads;
 use super::intents::{Intent, git_start_time, key_of};
 use super::journal::Journal;
 use super::offer::Offers;
+use super::pushes::Pushes;
 use super::registry::Registry;
 
 /// A ref transaction as the hook reports it.
@@ -48,7 +48,7 @@ pub(super) struct Transactions {
     pub(super) heads: Arc<Heads>,
     pub(super) registry: Arc<Registry>,
     pub(super) journal: Arc<Journal>,
-    pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) pushes: Arc<Pushes>,
     pub(super) offers: Arc<Offers>,
 }
 
@@ -86,13 +86,11 @@ impl Transactions {
                     return Err(RepositoryError::Refused(format!("`{name}` cannot be replicated: {reason}")));
                 }
                 let process = git_start_time(process).map(|started_at| (process, started_at));
-                let log_ahead = self.acknowledgements.logs_ahead(&repository).await?;
+                let log_ahead = self.pushes.admit(&repository).await?;
                 let intent = Intent { logged: log_ahead, ..Intent::new(process, changes.clone()) };
                 {
                     let mut intents = repository.intents.lock();
-                    if intents.is_closed() {
-                        return Err(RepositoryError::HandoverInProgress(name.clone()));
-                    }
+                    intents.check_open(name, &changes)?;
                     intents.active.insert(key, intent.clone());
                 }
                 // The primary may have changed during the wait for the log. From here on, a handover waits
@@ -106,11 +104,7 @@ impl Transactions {
                     repository.intents.lock().active.remove(&key);
                 }
                 saved?;
-                if log_ahead {
-                    self.acknowledgements.log_ahead(&repository, &changes, None).await
-                } else {
-                    Ok(())
-                }
+                if log_ahead { self.pushes.log_ahead(&repository, &changes, None).await } else { Ok(()) }
             }
             ChangePhase::Committed => {
                 repository.intents.lock().forwarded.remove(&key);

@@ -11,6 +11,9 @@ pub const PROFILES: &str = "profiles/";
 /// Prefix of the names of packages and their builders. It is below [`DELTAS`], which 0.14.0 already reserves:
 /// any other prefix may have names of users, and S3 clients could write to it through a node of 0.14.0.
 pub const ENVIRONMENTS: &str = "deltas/envs/";
+/// Prefix of the decisions about repositories. They have the form of packages, which are the only internal names that
+/// voters of 0.16.0 order.
+pub const REPOSITORY_DECISIONS: &str = "deltas/envs/repositories/";
 
 /// Returns whether Velo manages this name.
 pub fn is_internal(name: &str) -> bool {
@@ -21,13 +24,17 @@ pub fn is_internal(name: &str) -> bool {
 
 /// Returns whether this is the name of a package or of its builder. These end with a key in hexadecimal.
 pub fn is_package(name: &str) -> bool {
+    has_key(name) && !name.starts_with(REPOSITORY_DECISIONS)
+}
+
+fn has_key(name: &str) -> bool {
     let key = name.strip_prefix(ENVIRONMENTS).and_then(|rest| rest.rsplit_once(':'));
     key.is_some_and(|(_, key)| BlobId::from_hex(key).is_ok())
 }
 
 /// Returns whether one node orders the changes of this internal name, instead of the voters.
 pub fn has_single_writer(name: &str) -> bool {
-    is_internal(name) && !is_package(name)
+    is_internal(name) && !has_key(name)
 }
 
 #[cfg(test)]

@@ -40,7 +40,8 @@ use velo_object::{NodeId, ObjectId};
 use digest::CachedDigest;
 pub use digest::RefDigest;
 pub use internal::{
-    DELTAS, ENVIRONMENTS, PROFILES, REPOSITORIES, has_single_writer, is_internal, is_package,
+    DELTAS, ENVIRONMENTS, PROFILES, REPOSITORIES, REPOSITORY_DECISIONS, has_single_writer, is_internal,
+    is_package,
 };
 pub use lineage::{Conflict, ConflictStatus, Lineage};
 pub use name::{MAX_NAME_BYTES, NameError, RefName};
@@ -369,6 +370,35 @@ impl Refs {
         let record = RefRecord { cluster: self.cluster, name: name.clone(), epoch, created_ms, values };
         let signed = signer.sign(&record);
         Ok(Step::Write(Box::new(CheckedRef { record, signed })))
+    }
+
+    /// Prepares the takeover of a name with a single writer, in the given or the next epoch.
+    ///
+    /// # Errors
+    /// [`RefError`], also if the name has reached that epoch.
+    pub fn prepare_takeover(
+        &self,
+        change: &Change,
+        signer: &Signer,
+        now_ms: u64,
+        epoch: Option<u64>,
+    ) -> Result<Step, RefError> {
+        let mut step = self.prepare_change(change, signer, now_ms, |_| true)?;
+        let Some(epoch) = epoch else { return Ok(step) };
+        if let Some(state) = self.get(&change.name).filter(|state| state.current.record.epoch >= epoch) {
+            let found = state.current.value().version;
+            return Err(RefError::Conflict {
+                name: change.name.to_string(),
+                found,
+                expected: found.saturating_sub(1),
+            });
+        }
+
+        if let Step::Write(next) = &mut step {
+            next.record.epoch = epoch;
+            next.signed = signer.sign(&next.record);
+        }
+        Ok(step)
     }
 
     /// Returns the result of merging a record, and the new state if it differs, without changing the table.

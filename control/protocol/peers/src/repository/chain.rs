@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId};
 
-use super::{RepositoryName, Update};
+use super::{Rank, RepositoryName, Update};
 
 /// A position in a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +32,11 @@ impl VerifiedUpdate {
     /// Returns the position of this update.
     pub fn position(&self) -> Position {
         Position { sequence: self.update.sequence, id: self.id }
+    }
+
+    /// Returns the rank of a log that ends with this update.
+    pub fn rank(&self) -> Rank {
+        Rank { epoch: self.update.epoch, sequence: self.update.sequence }
     }
 
     /// Returns the position of the previous update, if there is one.

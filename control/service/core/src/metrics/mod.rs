@@ -152,6 +152,8 @@ pub struct Metrics {
     /// Admitted nodes.
     pub joins: IntCounter,
     members: IntGaugeVec,
+    /// Repositories with a problem, by its kind.
+    pub repository_problems: IntGaugeVec,
     /// Replica lag in updates and in seconds, each by repository and as the maximum.
     repositories: [(GaugeVec, Gauge); 2],
     /// Number of names.
@@ -240,6 +242,12 @@ impl Metrics {
             labelled.register(Box::new(lag.clone())).expect("registered once");
             (lag, max)
         });
+        let problems = Opts::new(
+            "velo_repository_problems",
+            "Git repositories for which this node reports a problem, by its kind",
+        );
+        let repository_problems = IntGaugeVec::new(problems, &["kind"]).expect("a valid name");
+        registry.register(Box::new(repository_problems.clone())).expect("registered once");
         let build = Opts::new("velo_build_info", "Always 1; its label is the release that runs");
         let build = build.const_label("version", env!("CARGO_PKG_VERSION"));
         let build = IntGauge::with_opts(build).expect("a valid name");
@@ -351,6 +359,7 @@ impl Metrics {
             ),
             joins: counter("joins_total", "Nodes admitted to the cluster"),
             members,
+            repository_problems,
             repositories,
             refs: gauge("refs", "Names that are set"),
             upload_objects: gauge("upload_objects", "Objects that S3 clients have written below names"),

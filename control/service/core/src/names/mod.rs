@@ -227,7 +227,10 @@ pub trait WriteNames: Send + Sync {
     async fn write_ref(&self, change: &Change) -> Result<Result<RefState, NodeId>, ChangeError>;
 
     /// [`Names::take_over_ref`].
-    async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError>;
+    async fn take_over_ref(&self, change: &Change, epoch: Option<u64>) -> Result<(), ChangeError>;
+
+    /// [`Names::decide_ref`].
+    async fn decide_ref(&self, change: Change) -> Result<RefState, ChangeError>;
 }
 
 #[async_trait]
@@ -248,7 +251,11 @@ impl WriteNames for Arc<Names> {
         Names::write_ref(self, change).await
     }
 
-    async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError> {
-        Names::take_over_ref(self, change).await
+    async fn take_over_ref(&self, change: &Change, epoch: Option<u64>) -> Result<(), ChangeError> {
+        Names::take_over_ref(self, change, epoch).await
+    }
+
+    async fn decide_ref(&self, change: Change) -> Result<RefState, ChangeError> {
+        Names::decide_ref(self, change).await
     }
 }

@@ -6,7 +6,7 @@ use velo_object::{Failure, NodeId};
 use velo_paxos::{Host as _, Write, WriteError};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, has_single_writer};
-use velo_peers::signed::Signed;
+use velo_peers::signed::{Signed, Signer};
 use velo_runtime::{boxed, now_ms};
 
 use super::error::ChangeError;
@@ -45,6 +45,12 @@ impl Names {
         last_version: u64,
     ) -> Result<RefState, ChangeError> {
         self.write_or_forward(Write { change, needs_quorum: false, last_version: Some(last_version) }).await
+    }
+
+    /// Like [`Names::change_ref`], but even the creation of the name needs a majority of the voters.
+    #[boxed]
+    pub async fn decide_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
+        self.write_or_forward(Write { change, needs_quorum: true, last_version: None }).await
     }
 
     async fn write_or_forward(self: &Arc<Self>, write: Write) -> Result<RefState, ChangeError> {
@@ -112,12 +118,24 @@ impl Names {
         self.write(ordinary(change.clone()), None).await
     }
 
-    /// Makes this node the writer of an internal name. The previous writer stops once it receives the record.
+    /// Makes this node the writer of an internal name in the given or the next epoch. The previous writer
+    /// stops once it receives the record.
     #[boxed]
-    pub async fn take_over_ref(self: &Arc<Self>, change: &Change) -> Result<(), ChangeError> {
+    pub async fn take_over_ref(
+        self: &Arc<Self>,
+        change: &Change,
+        epoch: Option<u64>,
+    ) -> Result<(), ChangeError> {
         drop(self.change_gate.read().await);
         let (this, change) = (Arc::clone(self), change.clone());
-        run_to_completion(async move { this.write_internal(&change, |_| true).await.map(drop) }).await
+        let takeover = async move {
+            this.write_internal(&change, |refs, signer| {
+                refs.prepare_takeover(&change, signer, now_ms(), epoch)
+            })
+            .await
+            .map(drop)
+        };
+        run_to_completion(takeover).await
     }
 
     /// `take_over_from` is a single writer from which an internal name may be taken.
@@ -132,7 +150,10 @@ impl Names {
             return run_to_completion(async move {
                 let may_replace =
                     |node: &NodeId| take_over_from == Some(*node) || this.cluster.is_revoked(node);
-                this.write_internal(&write.change, may_replace).await
+                this.write_internal(&write.change, |refs, signer| {
+                    refs.prepare_change(&write.change, signer, now_ms(), may_replace)
+                })
+                .await
             })
             .await;
         }
@@ -168,15 +189,14 @@ impl Names {
     async fn write_internal(
         self: &Arc<Self>,
         change: &Change,
-        may_replace_writer: impl Fn(&NodeId) -> bool,
+        step: impl FnOnce(&Refs, &Signer) -> Result<Step, RefError>,
     ) -> Result<Written, ChangeError> {
         let identity = self.cluster.identity.load_full();
-        let prepare =
-            |refs: &Refs| match refs.prepare_change(change, &identity.signer, now_ms(), may_replace_writer) {
-                Ok(Step::Write(record)) => Ok(RefState::from(*record)),
-                Ok(Step::Forward(writer)) => Err(WriteError::SingleWriter(writer)),
-                Err(error) => Err(error.into()),
-            };
+        let prepare = |refs: &Refs| match step(refs, &identity.signer) {
+            Ok(Step::Write(record)) => Ok(RefState::from(*record)),
+            Ok(Step::Forward(writer)) => Err(WriteError::SingleWriter(writer)),
+            Err(error) => Err(error.into()),
+        };
         match self.replica.change_locally(prepare).await.map_err(ChangeError::from_storage)? {
             Ok(state) => {
                 self.broadcast(state.clone()).await;

@@ -7,7 +7,7 @@ use velo_socket::collector::Deletion;
 use crate::velod::{Deletes, Velod, VelodError};
 
 /// Number of files in one request to delete them.
-const BATCH_FILES: usize = 4096;
+pub(super) const BATCH_FILES: usize = 4096;
 
 /// The capability that [`Velod::delete`] requires.
 pub(crate) struct Permit(());

@@ -73,6 +73,18 @@ use crate::velod::VelodError;
 const USAGE_TIMEOUT: Duration = Duration::from_secs(120);
 const CONCURRENT_QUERIES: usize = 32;
 
+/// Erases the packs of a repository's earlier states, which no name refers to. Pinned files stay.
+#[boxed]
+pub async fn erase_repository_files(
+    velod: &crate::velod::Velod,
+    blobs: Vec<BlobId>,
+) -> Result<(), VelodError> {
+    for batch in blobs.chunks(deleter::BATCH_FILES) {
+        deleter::Deleter::new(velod).erase(batch.to_vec()).await?;
+    }
+    Ok(())
+}
+
 /// The service for retention.
 pub struct Retention {
     cluster: Arc<Cluster>,

@@ -90,6 +90,9 @@ async fn render_metrics(services: &Services, reader: Audience) -> Response {
         .cache_down
         .set(services.transfers.cache.as_ref().is_some_and(|cache| cache.is_down()).into());
     services.metrics.set_repositories(services.repositories.lags());
+    for (kind, count) in services.repositories.problem_counts() {
+        services.metrics.repository_problems.with_label_values(&[kind]).set(count as i64);
+    }
     let status = services.velod.status().await.ok();
     let text = services.metrics.render(status.as_ref(), reader);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()

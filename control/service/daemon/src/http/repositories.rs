@@ -1,5 +1,7 @@
 //! The handlers for Git repositories.
 
+use std::sync::Arc;
+
 use axum::Json;
 use velo_api::*;
 use velo_core::audit::Kind;
@@ -8,6 +10,7 @@ use velo_object::NodeId;
 use velo_peers::payloads::CopyStatus;
 use velo_repositories::mirror::Upstream;
 use velo_repositories::{RepositoryError, TakeoverMode, Transaction};
+use velo_runtime::task::run_to_completion;
 
 use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
@@ -28,6 +31,7 @@ fn copy_view(
     services: &Services,
     primary: NodeId,
     node: NodeId,
+    counts: bool,
     copy: Result<CopyStatus, String>,
 ) -> RepositoryCopyView {
     let zone = services
@@ -42,6 +46,7 @@ fn copy_view(
         name: services.cluster.name_of(&node),
         zone,
         primary: node == primary,
+        counts,
         sequence: copy.sequence,
         behind_updates: copy.behind_updates,
         behind_ms: copy.behind_ms,
@@ -67,6 +72,7 @@ async fn view(
     let acknowledgement =
         copies.iter().find_map(|(_, copy)| copy.as_ref().ok()).map(|copy| copy.acknowledgement);
     let upstream = services.repositories.mirrors.sources.upstream(name).await.ok().flatten();
+    let recorded = services.repositories.recorded_replicas(name);
     RepositoryView {
         name: name.base().to_owned(),
         follows: upstream.map(|upstream| upstream.url),
@@ -75,7 +81,10 @@ async fn view(
         path: path.is_dir().then(|| path.to_string_lossy().into_owned()),
         acknowledgement,
         conflicts,
-        copies: copies.into_iter().map(|(node, copy)| copy_view(services, primary, node, copy)).collect(),
+        copies: copies
+            .into_iter()
+            .map(|(node, copy)| copy_view(services, primary, node, recorded.contains(&node), copy))
+            .collect(),
     }
 }
 
@@ -150,6 +159,8 @@ pub(super) async fn run_action(
             app.caller.add_detail(velo_object::plural::count(changes.len() as u64, "ref"));
         }
         RepositoryAction::Promote { .. }
+        | RepositoryAction::Revert { dry_run: false, .. }
+        | RepositoryAction::Purge {}
         | RepositoryAction::Acknowledge { .. }
         | RepositoryAction::Moved { .. } => {
             app.caller.log_as(Kind::Change);
@@ -194,7 +205,25 @@ pub(super) async fn run_action(
         }
         RepositoryAction::Promote { force } => {
             let mode = if force { TakeoverMode::Forced } else { TakeoverMode::Handover };
-            services.repositories.promote_repository(&name, mode).await?;
+            let repositories = Arc::clone(&services.repositories);
+            reply.warnings.extend(
+                run_to_completion(async move { repositories.promote_repository(&name, mode).await }).await?,
+            );
+        }
+        RepositoryAction::Log { limit } => {
+            reply.updates = services.repositories.history.list(&name, limit as usize).await?
+        }
+        RepositoryAction::Revert { update, dry_run } => {
+            let repositories = Arc::clone(&services.repositories);
+            reply.updates.push(
+                run_to_completion(async move { repositories.history.revert(&name, update, dry_run).await })
+                    .await?,
+            );
+        }
+        RepositoryAction::Purge {} => {
+            let purges = Arc::clone(&services.repositories.purges);
+            let nodes = run_to_completion(async move { purges.run(&name).await }).await?;
+            reply.unconfirmed = nodes.iter().map(|node| services.cluster.name_of(node)).collect();
         }
         RepositoryAction::Acknowledge { level } => {
             services.repositories.set_acknowledgement(&name, level).await?

@@ -8,26 +8,25 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_git::{
-    Acknowledgement, CommitFiles, DesiredRefs, Git, LfsPointer, LfsStore, ObjectFormat, Oid, Position,
-    REPLICA_MODE, RefChange, Refs, RemoteRefs, RepositoryName, STAGING_PREFIX, Selection,
+    Acknowledgement, CommitFiles, DesiredRefs, Git, LfsPointer, ObjectFormat, Oid, Position, REPLICA_MODE,
+    RefChange, Refs, RemoteRefs, RepositoryName, STAGING_PREFIX, Selection,
 };
 use velo_object::{Failure, FailureCode};
 use velo_runtime::bounded::BoundedCache;
-use velo_runtime::keyed_lock::KeyedLock;
 
 use super::budget::Budget;
 use super::coalesce::Coalescer;
 use super::downloads::Downloads;
-use super::forge::{download_lfs_file, locate_lfs_files, run_git};
+use super::forge::run_git;
+use super::lfs::{LfsDownloads, Urgency};
 use super::remote_refs::Lister;
 use super::sources::Upstream;
 use crate::error::{RepositoryError, blocking};
+use crate::objects::STALE_LOCK_AGE;
 use crate::primary::Primary;
 use crate::registry::LocalRepository;
-use crate::replica::STALE_LOCK_AGE;
 
 /// The refs of objects that clients have requested by id. They bring these to the replicas, and end with the next
 /// update of all refs.
@@ -39,9 +38,6 @@ const RETRY_FACTOR: u32 = 10;
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Time for which the status reports such a failure.
 const PROBLEM_LIFETIME: Duration = Duration::from_secs(600);
-/// Number of Git LFS files in one request, and of concurrent downloads. These are the defaults of `git lfs`.
-const LFS_BATCH: usize = 100;
-const LFS_DOWNLOADS: usize = 8;
 
 /// The part of a mirror that is fetched.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -66,7 +62,7 @@ pub(super) struct Fetcher {
     /// The mirror of the latest one, and its time.
     last_failed_creation: Mutex<Option<(RepositoryName, Instant)>>,
     updates: Coalescer<(RepositoryName, Part), Result<Position, Failure>>,
-    lfs_locks: KeyedLock,
+    lfs: LfsDownloads,
 }
 
 /// Returns the changes that give `refs` the forge's values.
@@ -107,7 +103,7 @@ impl Fetcher {
             failed_creations: Mutex::default(),
             last_failed_creation: Mutex::default(),
             updates: Coalescer::new(),
-            lfs_locks: KeyedLock::default(),
+            lfs: LfsDownloads::default(),
         }
     }
 
@@ -135,7 +131,10 @@ impl Fetcher {
         files: Vec<LfsPointer>,
     ) -> Result<Position, Failure> {
         let (this, upstream) = (Arc::clone(self), upstream.clone());
-        let download = velo_runtime::spawn(async move { this.fetch_lfs_files(&upstream, files).await });
+        let download =
+            velo_runtime::spawn(
+                async move { this.fetch_lfs_files(&upstream, files, Urgency::Requested).await },
+            );
         Ok(download.await.map_err(|error| Failure::new(FailureCode::Other, error))??)
     }
 
@@ -311,7 +310,7 @@ impl Fetcher {
     async fn prefetch_lfs_files(self: Arc<Self>, upstream: Upstream, git: Git) {
         let files = blocking(move || CommitFiles::missing_lfs_files(&git)).await.unwrap_or_default();
         if !files.is_empty()
-            && let Err(error) = self.fetch_lfs_files(&upstream, files).await
+            && let Err(error) = self.fetch_lfs_files(&upstream, files, Urgency::Prefetch).await
         {
             tracing::warn!(repository = upstream.name.base(), %error, "cannot download Git LFS files");
         }
@@ -320,24 +319,12 @@ impl Fetcher {
     async fn fetch_lfs_files(
         &self,
         upstream: &Upstream,
-        mut files: Vec<LfsPointer>,
+        files: Vec<LfsPointer>,
+        urgency: Urgency,
     ) -> Result<Position, RepositoryError> {
         self.primary.heads.head_as_primary(&upstream.name)?;
         let repository = self.primary.registry.get_or_insert(&upstream.name);
-        files.sort();
-        files.dedup();
-        for batch in files.chunks(LFS_BATCH) {
-            let _guard = self.lfs_locks.lock(upstream.name.as_str()).await;
-            let mut batch = batch.to_vec();
-            batch.retain(|file| !LfsStore::new(&repository.git).path(file.oid).exists());
-            if !batch.is_empty() {
-                let downloads = stream::iter(locate_lfs_files(upstream, &batch).await?);
-                let downloads =
-                    downloads.map(|file| download_lfs_file(repository.git.clone(), upstream, file));
-                let results: Vec<_> = downloads.buffer_unordered(LFS_DOWNLOADS).collect().await;
-                results.into_iter().collect::<Result<(), _>>()?;
-            }
-        }
+        self.lfs.ensure(upstream, &repository.git, files, urgency).await?;
         self.primary.log_lfs_files(&repository).await?;
         position(&repository).await
     }

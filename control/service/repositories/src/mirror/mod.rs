@@ -15,6 +15,7 @@ mod downloads;
 mod fetcher;
 mod forge;
 mod http;
+mod lfs;
 mod listing;
 mod locate;
 mod organisation;

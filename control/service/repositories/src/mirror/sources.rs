@@ -180,7 +180,7 @@ impl Sources {
         let _guard = self.write_lock.lock().await;
         let id =
             source.map(|source| self.write(&serde_json::to_vec(source).expect("plain data"))).transpose()?;
-        Ok(self.heads.names().take_over_ref(&Change { name, id: id.map(blob), expect: None }).await?)
+        Ok(self.heads.names().take_over_ref(&Change { name, id: id.map(blob), expect: None }, None).await?)
     }
 
     /// Makes some nodes, in as many zones as possible, fetch the records that they lack. Otherwise a failure of this

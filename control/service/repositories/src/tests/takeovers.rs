@@ -107,8 +107,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     let before = refs(&pair.copy);
     assert_eq!(refs(&pair.origin), before);
 
-    git(&pair.origin, &["pack-refs", "--all"]);
-    fs::write(pair.origin.join("packed-refs"), "").expect("emptied");
+    git(&pair.origin, &["branch", "-D", "a", "b", "c"]);
     assert_eq!(one.repositories.repository_problems().len(), 0);
     one.repositories.primary.log_changes(&repository, true).await.expect("there is nothing to log");
     pair.follow().await.expect("followed");
@@ -118,8 +117,8 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
         message.contains("`x` have disappeared") && message.contains("packed-refs"),
         "{severity:?} {message}"
     );
-    let copy = one.repositories.status.local_copy(&name()).expect("a local copy");
-    assert!(copy.problem.is_some_and(|problem| problem.starts_with("5 of 5 refs have disappeared")));
+    let copy = one.repositories.survey.local_copy(&name()).expect("a local copy");
+    assert!(copy.problem.is_some_and(|problem| problem.starts_with("3 of 5 refs have disappeared")));
     assert!(!one.repositories.verify_repository(&name()).await.expect("checked").is_empty());
 
     // The suggested remedy works: a new primary restores the refs.
@@ -138,7 +137,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
 async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
     let mut pair = pair().await;
     let other = Arc::clone(&pair.nodes[1].services);
-    let copy = |services: &Services| services.repositories.status.local_copy(&name()).expect("a local copy");
+    let copy = |services: &Services| services.repositories.survey.local_copy(&name()).expect("a local copy");
     assert_eq!(copy(&other).sequence, 1);
     let packs = pair.copy.join("objects/pack");
     let aside = pair.copy.join("aside");

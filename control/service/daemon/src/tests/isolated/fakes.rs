@@ -151,7 +151,11 @@ impl WriteNames for LocalNames {
         Ok(Ok(state))
     }
 
-    async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError> {
+    async fn decide_ref(&self, change: Change) -> Result<RefState, ChangeError> {
+        self.change_ref(change).await
+    }
+
+    async fn take_over_ref(&self, change: &Change, _: Option<u64>) -> Result<(), ChangeError> {
         self.write_ref(change).await.map(drop)
     }
 }

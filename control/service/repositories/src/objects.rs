@@ -1,0 +1,101 @@
+//! Brings the objects of snapshots and updates from the cluster into a local repository.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use velo_git::{Git, Quarantine, RepositoryName, Snapshot, Source, VerifiedUpdate, install};
+use velo_object::NodeId;
+
+use super::error::{RepositoryError, blocking};
+use super::hooks::Hooks;
+use super::integrity::Integrity;
+use super::log::LogStore;
+use super::registry::LocalRepository;
+
+/// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
+pub(super) const STALE_LOCK_AGE: Duration = Duration::from_secs(10);
+
+/// Installs packs and Git LFS files.
+pub(super) struct Objects {
+    /// Whether `git fsck` runs before a new replica serves.
+    pub(super) check_first_copy: bool,
+    pub(super) store: Arc<LogStore>,
+    pub(super) integrity: Arc<Integrity>,
+    pub(super) hooks: Arc<Hooks>,
+}
+
+impl Objects {
+    /// Fetches and installs the newest snapshot.
+    pub(super) async fn install_snapshot(
+        &self,
+        repository: &LocalRepository,
+        newest: &VerifiedUpdate,
+        from: &[NodeId],
+    ) -> Result<Arc<Snapshot>, RepositoryError> {
+        let (name, start) = (&repository.name, Instant::now());
+        let snapshot_blob = newest.update.snapshot;
+        self.store
+            .fetch_blobs(name, "the snapshot", &[(snapshot_blob.blob, Some(snapshot_blob.size_bytes))], from)
+            .await?;
+        let snapshot = self.store.read_snapshot(name, snapshot_blob.blob).await?;
+        self.store.fetch_content(name, "the packs", snapshot.content(), from).await?;
+        let mut sources = Vec::new();
+        for content in snapshot.content() {
+            let (file, offset_bytes) = self.store.open_blob(content.blob).await?;
+            sources.push(Source { file, offset_bytes });
+        }
+        let (path, hook, check) =
+            (repository.git.dir().to_owned(), self.hooks.hook_node(), self.check_first_copy);
+        if path.is_symlink() && !path.exists() {
+            return Err(RepositoryError::Refused(format!(
+                "the repository that {path} links to is gone: restore it, or delete the link so that this node fetches its own copy",
+                path = path.display()
+            )));
+        }
+        let is_new = !path.exists();
+        if is_new {
+            self.integrity.record(repository, Some("")).await?;
+        }
+        let snapshot: Arc<Snapshot> = Arc::new(snapshot);
+        let installed = Arc::clone(&snapshot);
+        blocking(move || install(&path, &installed, &sources, &hook, check)).await?;
+        if is_new && check {
+            self.integrity.record(repository, None).await?;
+        }
+        let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
+        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(repository = %name, refs = snapshot.refs.len(), bytes, ms, "created a replica");
+        Ok(snapshot)
+    }
+
+    /// Fetches the content of updates into the store.
+    pub(super) async fn fetch(
+        &self,
+        name: &RepositoryName,
+        updates: &[VerifiedUpdate],
+        sources: &[NodeId],
+    ) -> Result<(), RepositoryError> {
+        let content = updates.iter().flat_map(|verified| verified.update.content());
+        self.store.fetch_content(name, "a pack", content, sources).await
+    }
+
+    /// Installs the fetched Git LFS files of updates, and indexes their packs, oldest first.
+    pub(super) async fn index(
+        &self,
+        git: &Git,
+        updates: &[VerifiedUpdate],
+    ) -> Result<Quarantine, RepositoryError> {
+        let mut quarantine = Quarantine::new(git)?;
+        for VerifiedUpdate { update, .. } in updates {
+            self.store.install_lfs_files(git, &update.lfs_files).await?;
+            if let Some(pack) = update.pack {
+                let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
+                quarantine = blocking(move || {
+                    quarantine.index_pack(&file, offset_bytes, pack.size_bytes).map(|()| quarantine)
+                })
+                .await?;
+            }
+        }
+        Ok(quarantine)
+    }
+}

@@ -1,0 +1,123 @@
+//! Pushes that complete only when other nodes have them (`--ack`).
+//!
+//! Such a push is logged before Git changes a ref. If too few replicas acknowledge it in time, it is refused and the
+//! next update reverts it. With etcd, all pushes are logged ahead in this way.
+
+use std::sync::Arc;
+
+use velo_git::{Acknowledgement, Oid, RefChange, RepositoryName};
+use velo_object::{Failure, NodeId};
+use velo_peers::payloads::RepositoryRequest;
+
+use super::acknowledgement::Acknowledgements;
+use super::client::{Client, LOG_WRITE_TIMEOUT};
+use super::error::RepositoryError;
+use super::heads::Heads;
+use super::primary::{Primary, UpdateDraft};
+use super::quorum::Quorums;
+use super::registry::{LocalRepository, Registry};
+use super::replica::Follower;
+
+/// Admits pushes on the primary, and logs them ahead of Git.
+pub(super) struct Pushes {
+    pub(super) node: NodeId,
+    pub(super) heads: Arc<Heads>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) client: Arc<Client>,
+    pub(super) follower: Arc<Follower>,
+    pub(super) primary: Arc<Primary>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) quorums: Arc<Quorums>,
+}
+
+impl Pushes {
+    /// Fails if the repository cannot take a push now. Returns whether the push is logged before Git applies it.
+    pub(super) async fn admit(&self, repository: &LocalRepository) -> Result<bool, RepositoryError> {
+        let is_loaded = repository.state.lock().acknowledgement.is_some();
+        // Without a stamp, only a comparison shows a restore.
+        if repository.needs_quorum() {
+            let mut state = repository.state.lock();
+            state.is_compared &= state.stamp.is_some();
+        }
+        if !is_loaded || !repository.is_untouched() {
+            let mut log = repository.log.lock().await;
+            self.follower
+                .ensure_loaded(repository, &mut log, self.heads.head_as_primary(&repository.name)?)
+                .await?;
+            self.follower.repairs.check(repository, &log).await?;
+        }
+        if repository.needs_quorum() {
+            self.quorums.confirm(repository).await?;
+            self.quorums.recorded(repository).await?;
+        }
+        Ok(self.heads.etcd().is_some()
+            || repository.state.lock().acknowledgement != Some(Acknowledgement::Local))
+    }
+
+    /// Logs changes that Git is about to make, and waits for the required acknowledgements. `from` is the
+    /// replica that forwarded the push.
+    pub(super) async fn log_ahead(
+        &self,
+        repository: &Arc<LocalRepository>,
+        changes: &[(String, Option<Oid>, Option<Oid>)],
+        from: Option<NodeId>,
+    ) -> Result<(), RepositoryError> {
+        let mut log = repository.log.lock().await;
+        let head = self.heads.head_as_primary(&repository.name)?;
+        self.follower.ensure_loaded(repository, &mut log, head).await?;
+        let change = |(name, _, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
+            name: name.clone(),
+            old: log.refs.get(name).copied(),
+            new: *new,
+        };
+        let mut changes: Vec<RefChange> =
+            changes.iter().map(change).filter(|change| change.old != change.new).collect();
+        changes.sort_by(|one, other| one.name.cmp(&other.name));
+        if !changes.is_empty() {
+            let head_target = log.last.as_ref().expect("the log is loaded").update.head.clone();
+            self.primary.append_changes(repository, &mut log, changes, head_target).await?;
+        }
+        let last = self.primary.own_update(repository, &mut log).await?;
+        drop(log);
+        match last.update.acknowledgement {
+            Acknowledgement::Local => Ok(()),
+            Acknowledgement::Zone => self.acknowledgements.wait_for_zone(&last, from).await,
+            // The replicas are read after the append, so a change of them that this misses covers the update.
+            Acknowledgement::Quorum => {
+                self.acknowledgements
+                    .wait_for_quorum(&last, &self.quorums.recorded(repository).await?, from)
+                    .await
+            }
+        }
+    }
+
+    /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
+    pub(super) async fn set_acknowledgement(
+        &self,
+        name: &RepositoryName,
+        level: Acknowledgement,
+    ) -> Result<(), RepositoryError> {
+        let head = self.heads.get(name)?;
+        if head.primary != self.node {
+            let request = RepositoryRequest::SetAcknowledgement(name.clone(), level);
+            let response = self.client.request(head.primary, request, LOG_WRITE_TIMEOUT).await;
+            let missing = |failure: Failure| RepositoryError::Missing {
+                name: name.clone(),
+                what: "the confirmation of the primary".to_owned(),
+                reason: failure.message,
+            };
+            return response.map(drop).map_err(missing);
+        }
+        let repository = self.registry.get_or_insert(name);
+        let _term =
+            if level == Acknowledgement::Quorum { Some(repository.term_lock.lock().await) } else { None };
+        let mut log = repository.log.lock().await;
+        self.follower.ensure_loaded(&repository, &mut log, head).await?;
+        let last = &log.last.as_ref().expect("the log is loaded").update;
+        if last.acknowledgement == level {
+            return Ok(());
+        }
+        let draft = UpdateDraft { acknowledgement: level, ..UpdateDraft::after(last) };
+        self.primary.append(&repository, &mut log, Some(self.heads.head_as_primary(name)?), draft).await
+    }
+}
