@@ -119,6 +119,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lacks pushes to {{ $labels.repository }} for {{ $value | humanizeDuration }}"
           description: Clones from there are old. `velo repo status {{ $labels.repository }}` says why.
+      - alert: VeloRepositoryNoPrimary
+        expr: velo_repository_problems{job="velo",kind="no_primary"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} sees a Git repository whose primary is down"
+          description: Pushes fail. `velo status` there names the repository. Start its primary, or run `velo repo promote NAME` on a replica.
+      - alert: VeloRepositoryNoQuorum
+        expr: velo_repository_problems{job="velo",kind="no_quorum"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} sees a Git repository without a quorum"
+          description: Pushes may fail. `velo status` there names the repository and the replicas that are missing. Start them, or revoke those that are lost for good.
+      - alert: VeloRepositoryConflict
+        expr: velo_repository_problems{job="velo",kind="conflict"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has a Git repository with a conflict"
+          description: Some commits are not on their branches. `velo repo status NAME` lists the refs that keep them. Merge what you need, and delete those refs on the primary.
       - alert: VeloCopiesMissing
         expr: sum by (job) (velo_control_replication_deficit{job="velo"}) > 0
         for: 15m

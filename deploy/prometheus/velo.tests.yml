@@ -300,6 +300,9 @@ tests:
     input_series:
       - {series: 'velo_control_cache_down{job="velo",instance="a"}', values: "0x5 1x55"}
       - {series: 'velo_repository_lag_seconds{job="velo",instance="b",repository="project"}', values: "0+15x60"}
+      - {series: 'velo_repository_problems{job="velo",instance="b",kind="no_primary"}', values: "0x5 1x55"}
+      - {series: 'velo_repository_problems{job="velo",instance="b",kind="no_quorum"}', values: "0x5 1x55"}
+      - {series: 'velo_repository_problems{job="velo",instance="b",kind="conflict"}', values: "0x5 1x55"}
     alert_rule_test:
       - {eval_time: 2m, alertname: VeloCacheDown}
       - eval_time: 4m
@@ -316,3 +319,27 @@ tests:
             exp_annotations:
               summary: b lacks pushes to project for 12m 0s
               description: Clones from there are old. `velo repo status project` says why.
+      - {eval_time: 2m, alertname: VeloRepositoryNoPrimary}
+      - eval_time: 4m
+        alertname: VeloRepositoryNoPrimary
+        exp_alerts:
+          - exp_labels: {severity: critical, job: velo, instance: b, kind: no_primary}
+            exp_annotations:
+              summary: b sees a Git repository whose primary is down
+              description: Pushes fail. `velo status` there names the repository. Start its primary, or run `velo repo promote NAME` on a replica.
+      - {eval_time: 2m, alertname: VeloRepositoryNoQuorum}
+      - eval_time: 4m
+        alertname: VeloRepositoryNoQuorum
+        exp_alerts:
+          - exp_labels: {severity: critical, job: velo, instance: b, kind: no_quorum}
+            exp_annotations:
+              summary: b sees a Git repository without a quorum
+              description: Pushes may fail. `velo status` there names the repository and the replicas that are missing. Start them, or revoke those that are lost for good.
+      - {eval_time: 2m, alertname: VeloRepositoryConflict}
+      - eval_time: 4m
+        alertname: VeloRepositoryConflict
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo, instance: b, kind: conflict}
+            exp_annotations:
+              summary: b has a Git repository with a conflict
+              description: Some commits are not on their branches. `velo repo status NAME` lists the refs that keep them. Merge what you need, and delete those refs on the primary.
