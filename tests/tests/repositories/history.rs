@@ -4,10 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use velo_tests::repository::{assert_same_repository, git, refs, try_git};
-use velo_tests::{Node, text, wait_until};
+use velo_tests::content::random_file;
+use velo_tests::repository::{Author, assert_same_repository, git, refs, try_git};
+use velo_tests::{Node, Settings, text, wait_until};
 
-use crate::primaries::{begin, cluster, copy, stderr};
+use crate::primaries::{begin, cluster, copy, stderr, wait_for_recorded};
 
 /// Replaces a directory by a copy of another.
 pub fn overwrite(from: &Path, to: &Path) {
@@ -119,6 +120,13 @@ fn an_earlier_update_returns_until_it_is_purged() {
             .success()
     };
     assert!(cluster.nodes.iter().all(stores_secret));
+    let lfs_file =
+        origin.join("lfs/objects/ba/78/ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    fs::create_dir_all(lfs_file.parent().expect("a folder"))
+        .and_then(|()| fs::write(&lfs_file, "abc"))
+        .expect("written");
+    verify(&cluster.nodes[0]);
+    overwrite(&origin, &cluster.path("backup"));
     cluster.nodes[2].stop();
     push(&["+main"]);
     let purged = cluster.nodes[1].run(&["repo", "purge", "project", "--yes"]);
@@ -133,4 +141,56 @@ fn an_earlier_update_returns_until_it_is_purged() {
     }
     let refused = cluster.nodes[0].run(&["repo", "revert", "project", &update]);
     assert!(stderr(&refused).contains("it was purged"), "{}", stderr(&refused));
+
+    cluster.nodes[0].stop();
+    overwrite(&cluster.path("backup"), &origin);
+    cluster.nodes[0].up(&[]);
+    wait_until("the backup is purged too", || !has_object(&origin, &secret) && !lfs_file.exists());
+}
+
+#[test]
+fn a_node_that_has_missed_a_removal_adds_nothing_to_the_next_repository() {
+    let mut cluster = cluster(&["a", "a"], "");
+    let (origin, _) = begin(&cluster, &[]);
+    cluster.nodes[1].stop();
+    cluster.nodes[0].ok(&["repo", "remove", "project"]);
+    let mut next = Author::new(&cluster.path("next.git"), 6);
+    next.write("main", 1);
+    let expected = refs(next.dir());
+    wait_until("the name is free", || {
+        cluster.nodes[0].run(&["repo", "add", text(next.dir()), "--name", "project"]).status.success()
+    });
+    cluster.nodes[1].up(&[]);
+    let replica = copy(&cluster.nodes[1]);
+    let [old, new] = [&origin, next.dir()].map(|repository| git(repository, &["rev-parse", "main"]));
+    wait_until("the copy is replaced", || has_object(&replica, &new) && !has_object(&replica, &old));
+    assert_eq!(refs(&replica), expected);
+}
+
+#[test]
+fn pushes_go_on_after_one_that_did_not_fit_and_after_the_loss_of_the_directory() {
+    let mut cluster = cluster(&["a"], "[repositories]\nfailover_after_s = 1\n");
+    cluster.join(&Settings {
+        extra: "[node]\nzone = \"b\"\n[store]\ncapacity = \"16MiB\"\n".to_owned(),
+        ..Settings::default()
+    });
+    cluster.wait_for_members();
+    let (origin, mut author) = begin(&cluster, &["--ack", "quorum"]);
+    wait_for_recorded(&cluster.nodes[0], 2);
+    random_file(&cluster.path("large"), 1, 20 << 20);
+    let large = git(author.dir(), &["hash-object", "-w", text(&cluster.path("large"))]);
+    author.write("main", 1);
+    let push =
+        |refspec: &str| try_git(author.dir(), &["push", "--quiet", text(&origin), refspec]).status.success();
+    assert!(!push(&format!("{large}:refs/tags/large")));
+    assert_eq!(cluster.nodes[0].metric("velo_repository_problems{kind=\"no_quorum\"}"), 1);
+    wait_until("a small push succeeds", || push("main"));
+
+    let expected = refs(&origin);
+    fs::rename(&origin, cluster.path("lost")).expect("renamed");
+    let second = &cluster.nodes[1];
+    wait_until("the replica takes over", || {
+        second.json(&["repo", "ls"])["repositories"][0]["primary"] == second.id()
+    });
+    assert_eq!(refs(&copy(second)), expected);
 }

@@ -47,6 +47,11 @@ pub enum RepositoryError {
     /// This node has no replica.
     #[error("`{0}` is not on this node: `velo repo status {0}` says where it is")]
     NoLocalCopy(RepositoryName),
+    /// The directory of a linked repository is missing. Its disk may only be unmounted, so it is not rebuilt.
+    #[error(
+        "the directory of `{0}` is gone from this node: restore it, or run `velo repo promote {0}` on a replica"
+    )]
+    Gone(RepositoryName),
     /// The primary did not hand over.
     #[error(
         "{primary}, the primary of `{name}`, does not answer ({reason}): `velo repo promote --force {name}` continues without it; its unreplicated pushes will be kept under `refs/velo/conflict/` when it returns"
@@ -98,7 +103,7 @@ pub enum RepositoryError {
     },
     /// The voters cannot decide.
     #[error(
-        "the primary and the replicas of `{0}` cannot be recorded, because no majority of the voters responds: start the nodes that `velo ref voters` lists, or continue without them with `velo repo promote --force {0}` and `velo repo ack {0} local`"
+        "the primary and the replicas of `{0}` cannot be recorded, because no majority of the voters responds: start the nodes that `velo ref voters` lists, or run `velo ref voters --reset` if they are lost for good. `velo repo promote --force {0}` and `velo repo ack {0} local` need no voters"
     )]
     NoVoters(RepositoryName),
     /// A request to a forge failed.
@@ -160,6 +165,7 @@ impl From<RepositoryError> for Failure {
         let code = match &error {
             RepositoryError::NotFound(_)
             | RepositoryError::NoLocalCopy(_)
+            | RepositoryError::Gone(_)
             | RepositoryError::NoUpdate { .. } => FailureCode::NotFound,
             RepositoryError::AlreadyExists { .. }
             | RepositoryError::NotPrimary { .. }
@@ -190,6 +196,7 @@ impl From<RepositoryError> for ApiError {
             RepositoryError::Read(error) => return error.into(),
             RepositoryError::NotFound(_)
             | RepositoryError::NoLocalCopy(_)
+            | RepositoryError::Gone(_)
             | RepositoryError::NoUpdate { .. } => (StatusCode::NOT_FOUND, "not_found"),
             RepositoryError::AlreadyExists { .. }
             | RepositoryError::NotPrimary { .. }

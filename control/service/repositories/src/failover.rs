@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use velo_core::cluster::Cluster;
 use velo_git::RepositoryName;
+use velo_peers::leaving::LeavingRequest;
 use velo_peers::membership::Tenure;
+use velo_peers::messages::PeerRequest;
 use velo_runtime::task::catch_panic;
 
 use super::error::RepositoryError;
@@ -35,6 +37,8 @@ enum Work {
     FailOver,
     /// An election has stopped this primary, and its winner has not taken over.
     Resume,
+    /// This primary has lost its directory.
+    Resign,
     Review,
     FetchReplicas,
 }
@@ -99,6 +103,11 @@ impl Failover {
         } else if !is_primary {
             (self.heads.term(name).0.replicas.is_some() && self.replicas.cached(name).is_none())
                 .then_some(Work::FetchReplicas)
+        } else if !delay.is_zero()
+            && self.takeovers.elections.needs_quorum(repository)
+            && repository.check_linked().is_err()
+        {
+            Some(Work::Resign)
         } else if repository.needs_quorum() && self.quorums.is_replaced(repository, head) {
             Some(Work::Resume)
         } else {
@@ -158,6 +167,8 @@ impl Failover {
         let run = async {
             let takes_over = match work {
                 Work::FailOver => self.has_turn(&repository, head, waited).await?,
+                Work::Resign if waited < self.delay => false,
+                Work::Resign => return self.resign(name).await,
                 Work::Resume => true,
                 Work::Review => match self.quorums.review(&repository).await {
                     // This primary was restored from a snapshot, and no replica has got its last update.
@@ -183,6 +194,17 @@ impl Failover {
         if let Some(error) = problem.filter(|problem| previous.as_ref() != Some(problem)) {
             tracing::warn!(repository = %name, error, ?work, "cannot change the primary or the replicas of a repository; retrying");
         }
+    }
+
+    /// Asks the replica with the newest copy to take over.
+    async fn resign(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        let responses = self.survey.catch_up(name, self.cluster.reachable_members(), 0).await?;
+        if let Some((node, _)) = responses.into_iter().max_by_key(|(_, progress)| progress.applied) {
+            let request = PeerRequest::Leaving(LeavingRequest::Primary(name.clone()));
+            let response = self.cluster.peers().request(node, &request, TURN).await;
+            response.map_err(|error| RepositoryError::Refused(format!("no replica takes over: {error}")))?;
+        }
+        Ok(())
     }
 
     /// Returns whether the other nodes miss the primary too, and none of them should take over first.

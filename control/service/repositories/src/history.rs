@@ -147,6 +147,9 @@ impl History {
             self.follower.follow_log(&repository, false).await?;
         }
         let changes = self.changes_to(&repository, sequence).await?;
+        if !is_dry_run {
+            self.follower.repairs.restore_lost_refs(&repository, &*repository.log.lock().await).await?;
+        }
         let created = Vec::from_iter(
             changes.iter().filter(|change| change.old.is_none()).map(|change| change.name.as_str()),
         );

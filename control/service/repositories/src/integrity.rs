@@ -101,6 +101,9 @@ impl Integrity {
         }
         if let Err(error) = self.ensure_intact(&repository).await {
             tracing::error!(repository = %repository.name, %error, "a replica is damaged or cannot be checked");
+            let mut state = repository.state.lock();
+            state.is_compared = false;
+            state.last_scan = None;
         }
     }
 

@@ -1,5 +1,4 @@
-//! The pins of Git LFS files. Those of a mirror end with it. Those of other repositories stay, because no forge has
-//! the files.
+//! The pins of Git LFS files. They end with their repository, whose directory has the files too.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +45,7 @@ impl LfsPins {
         Ok(())
     }
 
-    /// Releases the files that only this mirror needs.
+    /// Releases the files that only this repository needs.
     pub(super) async fn release(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
         let _guard = self.lock.lock().await;
         let owner = Owner::Repository(name.to_string());

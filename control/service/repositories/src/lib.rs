@@ -169,7 +169,28 @@ impl Repositories {
     /// Returns all repositories, each with its primary and the status of the local copy.
     #[boxed]
     pub async fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
-        self.status.confirmed_list().await
+        let mut list = self.status.confirmed_list().await;
+        for (name, _, copy) in &mut list {
+            self.doubt_without_quorum(name, copy.iter_mut());
+        }
+        list
+    }
+
+    /// Marks the copies of a repository whose primary the nodes beyond a partition could have replaced.
+    fn doubt_without_quorum<'a>(
+        &self,
+        name: &RepositoryName,
+        copies: impl Iterator<Item = &'a mut CopyStatus>,
+    ) {
+        if self
+            .replicas
+            .cached(name)
+            .is_some_and(|replicas| !replicas.current.has_write_quorum(|node| self.heads.is_up(node)))
+        {
+            for copy in copies {
+                copy.problem.get_or_insert_with(|| "possibly behind: no quorum responds".to_owned());
+            }
+        }
     }
 
     /// Collects the status of a repository from all nodes, including those that are cut off.
@@ -183,6 +204,7 @@ impl Repositories {
             status.copies.retain(|(other, _)| *other != node);
             status.copies.push((node, Ok(copy)));
         }
+        self.doubt_without_quorum(name, status.copies.iter_mut().filter_map(|(_, copy)| copy.as_mut().ok()));
         for node in self.recorded_replicas(name) {
             if node != status.primary && status.copies.iter().all(|(other, _)| *other != node) {
                 let problem = if self.heads.is_up(node) { "it has no copy yet" } else { "stopped" };

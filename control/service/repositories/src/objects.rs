@@ -1,5 +1,6 @@
 //! Brings the objects of snapshots and updates from the cluster into a local repository.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,24 @@ use super::registry::LocalRepository;
 
 /// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
 pub(super) const STALE_LOCK_AGE: Duration = Duration::from_secs(10);
+
+/// Removes the content of the updates whose changes later ones undo. Returns whether there was any.
+fn drop_undone_content(updates: &mut [VerifiedUpdate]) -> bool {
+    let mut later = HashSet::new();
+    let mut has_dropped = false;
+    for VerifiedUpdate { update, .. } in updates.iter_mut().rev() {
+        let is_undone = update
+            .changes
+            .iter()
+            .all(|change| later.contains(&(change.name.clone(), change.new, change.old)));
+        if is_undone && update.pack.take().is_some() {
+            update.lfs_files.clear();
+            has_dropped = true;
+        }
+        later.extend(update.changes.iter().map(|change| (change.name.clone(), change.old, change.new)));
+    }
+    has_dropped
+}
 
 /// Installs packs and Git LFS files.
 pub(super) struct Objects {
@@ -68,15 +87,21 @@ impl Objects {
         Ok(snapshot)
     }
 
-    /// Fetches the content of updates into the store.
+    /// Fetches the content of updates into the store. If that fails, the updates that were undone lose their content: a
+    /// push that was refused because it does not fit must not hold up the later ones.
     pub(super) async fn fetch(
         &self,
         name: &RepositoryName,
-        updates: &[VerifiedUpdate],
+        updates: &mut [VerifiedUpdate],
         sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
-        let content = updates.iter().flat_map(|verified| verified.update.content());
-        self.store.fetch_content(name, "a pack", content, sources).await
+        loop {
+            let content = Vec::from_iter(updates.iter().flat_map(|verified| verified.update.content()));
+            match self.store.fetch_content(name, "a pack", content.into_iter(), sources).await {
+                Err(_) if drop_undone_content(updates) => {}
+                fetched => return fetched,
+            }
+        }
     }
 
     /// Installs the fetched Git LFS files of updates, and indexes their packs, oldest first.

@@ -13,6 +13,8 @@ use super::survey::BEHIND_FORGE;
 
 /// Time for which a failure must persist before the status reports it. Most failures are transient.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
+/// Time for which a refused push is reported, unless a later one succeeds.
+const REFUSAL_REPORT_TIME: Duration = Duration::from_secs(300);
 /// Time for which a repair is reported.
 const REPAIR_REPORT_TIME: Duration = Duration::from_secs(3600);
 
@@ -61,6 +63,12 @@ impl Problems {
         let state = repository.state.lock().clone();
         let mut problems = Vec::new();
         let is_up = |node| self.heads.is_up(node);
+        let is_primary = head.primary == self.node;
+        let own_problem = state.term_problem.clone().filter(|_| is_primary);
+        let refusal = state
+            .refusal
+            .filter(|(at, _)| is_primary && repository.needs_quorum() && at.elapsed() < REFUSAL_REPORT_TIME);
+        let refusal = refusal.map(|(_, text)| format!("the last push was refused. {text}"));
         let is_quorum_level = repository.needs_quorum() || state.acknowledgement.is_none();
         if let Some(replicas) = self
             .replicas
@@ -68,12 +76,21 @@ impl Problems {
             .filter(|replicas| is_quorum_level && !replicas.current.has_write_quorum(is_up))
         {
             let down = self.heads.list_nodes(replicas.current.nodes().filter(|node| !is_up(*node)));
-            let text = format!(
-                "the repository `{name}` has lost its quorum, and refuses pushes: start {down}, or revoke those that are lost for good"
-            );
+            let remedy = own_problem
+                .unwrap_or_else(|| format!("start {down}, or revoke those that are lost for good"));
+            let text = format!("the repository `{name}` has lost its quorum, and refuses pushes: {remedy}");
             problems.push((NO_QUORUM, Severity::Error, text));
-        } else if let Some(problem) = state.term_problem.as_ref().filter(|_| head.primary == self.node) {
+        } else if let Some(problem) = own_problem.or(refusal) {
             problems.push((NO_QUORUM, Severity::Warning, format!("the repository `{name}`: {problem}")));
+        }
+        let is_empty = |zone: &&String| {
+            !self.replicas.cluster.roster().iter().any(|entry| entry.member.record.zone == **zone)
+        };
+        for zone in state.zones.iter().filter(|_| is_primary).filter(is_empty) {
+            let text = format!(
+                "the repository `{name}` has no replica in the zone `{zone}`, because no node is there: `velo peers` lists the zones"
+            );
+            problems.push((OTHER, Severity::Warning, text));
         }
         if persists(state.primary_down_since) {
             let remedy = state

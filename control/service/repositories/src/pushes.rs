@@ -84,9 +84,17 @@ impl Pushes {
             Acknowledgement::Zone => self.acknowledgements.wait_for_zone(&last, from).await,
             // The replicas are read after the append, so a change of them that this misses covers the update.
             Acknowledgement::Quorum => {
-                self.acknowledgements
+                let result = self
+                    .acknowledgements
                     .wait_for_quorum(&last, &self.quorums.recorded(repository).await?, from)
-                    .await
+                    .await;
+                let refusal = result
+                    .as_ref()
+                    .err()
+                    .filter(|error| matches!(error, RepositoryError::Unacknowledged { .. }));
+                repository.state.lock().refusal =
+                    refusal.map(|error| (std::time::Instant::now(), error.to_string()));
+                result
             }
         }
     }

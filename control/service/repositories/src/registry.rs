@@ -72,6 +72,12 @@ impl LocalRepository {
         state.zones.clone_from(&last.update.zones);
     }
 
+    /// Fails if it is a link without a target.
+    pub(super) fn check_linked(&self) -> Result<(), RepositoryError> {
+        let dir = self.git.dir();
+        if !dir.is_dir() && dir.is_symlink() { Err(RepositoryError::Gone(self.name.clone())) } else { Ok(()) }
+    }
+
     /// Returns whether its pushes need a quorum.
     pub(super) fn needs_quorum(&self) -> bool {
         !self.name.is_mirror() && self.state.lock().acknowledgement == Some(Acknowledgement::Quorum)
@@ -131,6 +137,8 @@ pub(super) struct RepositoryState {
     pub(super) is_compared: bool,
     /// The stamp that this node has last written or accepted.
     pub(super) stamp: Option<Stamp>,
+    /// The time and the error of the last push, if it has found no quorum.
+    pub(super) refusal: Option<(Instant, String)>,
     /// The time and the description of the last repair.
     pub(super) repair: Option<(Instant, String)>,
     /// The last purge that this copy has carried out.

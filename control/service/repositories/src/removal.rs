@@ -42,7 +42,8 @@ impl Cleanup {
             let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
             velo_runtime::spawn(async move {
                 let _no_additions = no_additions;
-                if let Err(error) = this.clean_up(writer, &repository).await {
+                let mut log = repository.log.lock().await;
+                if let Err(error) = this.delete_copy(writer, &repository, &mut log).await {
                     tracing::warn!(repository = %repository.name, %error, "cannot clean up a removed repository");
                 }
             });
@@ -51,8 +52,12 @@ impl Cleanup {
 
     /// Deletes the local copy of a removed repository. If the copy is linked, belongs to the primary or has
     /// unlogged refs, its data stays and its hooks are uninstalled.
-    async fn clean_up(&self, primary: NodeId, repository: &LocalRepository) -> Result<(), RepositoryError> {
-        let mut log = repository.log.lock().await;
+    pub(super) async fn delete_copy(
+        &self,
+        primary: NodeId,
+        repository: &LocalRepository,
+        log: &mut Log,
+    ) -> Result<(), RepositoryError> {
         if log.last.is_none()
             && let Ok(Some(last)) = self.registry.checkpoint(&repository.name).await
             && let Ok(logged) = self.store.load_log(&repository.name, last, &[]).await
@@ -86,9 +91,8 @@ impl Cleanup {
         if let Some(last) = &log.last {
             self.release_log(&repository.name, last.id, &HashSet::new()).await;
         }
-        if repository.name.is_mirror() {
-            self.store.lfs_pins.release(&repository.name).await?;
-        }
+        self.store.lfs_pins.release(&repository.name).await?;
+        repository.recent.send_replace(Default::default());
         *log = Log::default();
         self.registry.remove_checkpoint(&repository.name).await?;
         let archive = self.store.archive(&repository.name);

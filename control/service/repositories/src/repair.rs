@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use velo_git::{
-    CONFLICTS, DesiredRefs, GitError, ObjectStore, Oid, RefChange, Refs, Stamp, VerifiedUpdate,
+    CONFLICTS, DesiredRefs, GitError, LfsStore, ObjectStore, Oid, RefChange, Refs, Stamp, VerifiedUpdate,
     remove_broken_refs,
 };
 use velo_object::{NodeId, plural};
@@ -135,6 +135,7 @@ impl Repairs {
     ) -> Result<Option<Cause>, RepositoryError> {
         let Some(last) = log.last.as_ref().filter(|_| !repository.is_untouched()) else { return Ok(None) };
         let dir = repository.git.dir();
+        repository.check_linked()?;
         if !dir.is_dir() {
             return Ok(Some(Cause::RestoredFromUnknown));
         }
@@ -217,6 +218,9 @@ impl Repairs {
             );
             tracing::warn!(repository = %name, "a repository {text}");
             // A backup may have objects that were purged.
+            if self.store.archive(name).purged().is_some() {
+                self.remove_unlogged_lfs_files(repository, log).await?;
+            }
             self.store.archive(name).set_purged(None)?;
             let mut state = repository.state.lock();
             state.repair = Some((Instant::now(), text));
@@ -226,7 +230,45 @@ impl Repairs {
         // The old stamp would still report the loss of `packed-refs`.
         let _ = Stamp::write(repository.git.dir(), name, last.position());
         self.accept(repository);
+        if repository.state.lock().damage.is_some() {
+            self.objects.integrity.check_objects(repository).await?;
+        }
         Ok(true)
+    }
+
+    /// Removes the Git LFS files that neither the log nor a ref has, before a scan would log them.
+    async fn remove_unlogged_lfs_files(
+        &self,
+        repository: &LocalRepository,
+        log: &Log,
+    ) -> Result<(), RepositoryError> {
+        let logged = self.store.logged_lfs_files(log).await?;
+        let git = repository.git.clone();
+        let remove = move || {
+            let files = LfsStore::new(&git);
+            let needed = files.needed_between(&Vec::from_iter(git.refs(None)?.into_values()), &[])?;
+            let mut unlogged = files
+                .list()?
+                .into_iter()
+                .filter(|oid| !logged.contains_key(oid) && needed.binary_search(oid).is_err());
+            unlogged.try_for_each(|oid| files.remove(oid))
+        };
+        blocking(remove).await
+    }
+
+    /// Brings back the many refs that have disappeared from a primary, and that the log has kept.
+    pub(super) async fn restore_lost_refs(
+        &self,
+        repository: &LocalRepository,
+        log: &Log,
+    ) -> Result<(), RepositoryError> {
+        let Some(last) = log.last.as_ref().filter(|_| repository.state.lock().lost_refs.is_some()) else {
+            return Ok(());
+        };
+        self.restore_objects(repository, log, &self.store.log_sources(self.node)).await?;
+        self.restore_refs(repository, log, last, Cause::Damaged).await?;
+        repository.state.lock().lost_refs = None;
+        Ok(())
     }
 
     /// Installs the objects that the log needs. Returns whether the repository had them all.
@@ -258,7 +300,7 @@ impl Repairs {
         };
         self.store.walk_back(last, visit).await;
         updates.reverse();
-        self.objects.fetch(&repository.name, &updates, sources).await?;
+        self.objects.fetch(&repository.name, &mut updates, sources).await?;
         let install = async || {
             let quarantine = self.objects.index(&repository.git, &updates).await?;
             blocking(move || quarantine.migrate().map(drop)).await

@@ -191,7 +191,17 @@ impl Follower {
         );
         let mut chain = chain.map_err(|source| self.chain_error(repository, source))?;
         let mut is_complete = false;
-        let planned = match self.plan(repository, log, &mut chain, &sources).await {
+        let mut planned = match self.plan(repository, log, &mut chain, &sources).await {
+            // The logs have different first updates.
+            Ok(None)
+                if exists
+                    && !repository.git.dir().is_symlink()
+                    && log.last.as_ref().is_some_and(|last| last.signer != self.node) =>
+            {
+                self.cleanup.delete_copy(head.primary, repository, log).await?;
+                let reason = "its name was removed and added again, so this node replaces its copy";
+                return Err(RepositoryError::Refused(reason.to_owned()));
+            }
             // Old updates may be evicted, or signed by an expired member. Fall back to the newest snapshot.
             Err(
                 RepositoryError::Missing { .. }
@@ -199,8 +209,8 @@ impl Follower {
             ) => None,
             plan => plan?,
         };
-        let has_packs = match &planned {
-            Some(plan) => match self.objects.fetch(&repository.name, &plan.updates, &sources).await {
+        let has_packs = match &mut planned {
+            Some(plan) => match self.objects.fetch(&repository.name, &mut plan.updates, &sources).await {
                 Err(RepositoryError::Missing { .. }) if has_new_snapshot => false,
                 fetched => fetched.map(|()| true)?,
             },
@@ -215,8 +225,9 @@ impl Follower {
                     planned.map(|plan| plan.base).or_else(|| last_sequence.map(|_| log.refs.clone()));
                 let snapshot = self.objects.install_snapshot(repository, chain.head(), &sources).await?;
                 let position = snapshot.last.map(|id| Position { sequence: snapshot.sequence, id });
-                let updates = self.fetch_updates_since(repository, &mut chain, position, &sources).await?;
-                self.objects.fetch(&repository.name, &updates, &sources).await?;
+                let mut updates =
+                    self.fetch_updates_since(repository, &mut chain, position, &sources).await?;
+                self.objects.fetch(&repository.name, &mut updates, &sources).await?;
                 let changes_nothing = |update: &Update| {
                     update.changes.is_empty()
                         && update.content().next().is_none()

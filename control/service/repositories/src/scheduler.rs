@@ -229,9 +229,8 @@ impl Scheduler {
         repository: &Arc<LocalRepository>,
         scan: bool,
     ) -> Result<(), RepositoryError> {
-        // The disk of a linked repository may only be unmounted. Any other one is rebuilt from its log.
-        let dir = repository.git.dir();
-        if !dir.is_dir() && (dir.is_symlink() || repository.name.is_mirror()) {
+        repository.check_linked()?;
+        if repository.name.is_mirror() && !repository.git.dir().is_dir() {
             return Err(RepositoryError::NoLocalCopy(repository.name.clone()));
         }
         self.takeovers.quorums.confirm(repository).await?;

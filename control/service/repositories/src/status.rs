@@ -174,16 +174,14 @@ impl StatusReporter {
             let sequences =
                 copies.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref().ok()?.sequence)));
             repository.state.lock().confirmed.extend(sequences);
-            // Such a primary may have been restored from a snapshot, or been replaced.
-            let is_alone = repository.state.lock().confirmed.keys().all(|node| *node == self.node);
-            let has_replicas = copies.len() > 1 || !self.absent_copies(name, primary).is_empty();
-            if let Some((_, Ok(copy))) = copies.first_mut().filter(|_| {
-                is_alone && has_replicas && !name.is_mirror() && !repository.state.lock().is_confirmed
-            }) {
-                copy.problem.get_or_insert_with(|| {
-                    "possibly behind: no replica has responded since this node has started".to_owned()
-                });
-            }
+        }
+        // Such a primary may have been restored from a snapshot, or been replaced.
+        if let [(_, Ok(copy)), others @ ..] = &mut copies[..]
+            && !name.is_mirror()
+            && others.iter().all(|(_, other)| other.is_err())
+            && !(others.is_empty() && self.absent_copies(name, primary).is_empty())
+        {
+            copy.problem.get_or_insert_with(|| "possibly behind: no replica responds".to_owned());
         }
         Ok(ClusterStatus { primary, copies })
     }

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_git::RepositoryName;
-use velo_object::{BlobId, Failure, NodeId};
+use velo_object::{BlobId, Failure, FailureCode, NodeId};
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::client::{Client, LOG_WRITE_TIMEOUT};
@@ -72,6 +72,7 @@ impl Takeovers {
     ) -> Result<BlobId, RepositoryError> {
         let repository = self.registry.get_or_insert(name);
         self.restore_primary_from_etcd(&repository).await?;
+        repository.check_linked()?;
         self.quorums.confirm(&repository).await?;
         let successor = repository.state.lock().handed_over;
         if successor.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
@@ -230,6 +231,9 @@ last.update.sequence, self.heads.list_nodes(nodes.into_iter()))))
         let failure = match response {
             Ok(RepositoryResponse::Head(last)) => return Ok(Some(last)),
             _ if mode == TakeoverMode::Forced => return Ok(None),
+            Err(Failure { code: FailureCode::NotFound, .. }) if self.elections.needs_quorum(repository) => {
+                return Ok(None);
+            }
             Ok(_) => Failure::unavailable("unexpected response"),
             Err(failure) => failure,
         };
