@@ -21,8 +21,8 @@
 //!   expected wait wins.
 //! - Outstanding bytes are bounded in total and per source. They queue at every uplink, so more of them would
 //!   slow down short transfers.
-//! - If a seed is idle, this node takes over pieces assigned to slower pullers. A puller far slower than the
-//!   zone's median is assigned none.
+//! - If a seed is idle, this node takes over pieces assigned to slower pullers, unless quick ones keep it busy.
+//!   A puller far slower than the zone's median is assigned none.
 //! - Each source serves higher priorities first, and pieces that a reader is blocked on before everything
 //!   else.
 //! - A fast transfer reads several blobs at a time, because the kernel serialises the writes to one file.

@@ -136,6 +136,7 @@ impl Planner {
     /// second, then third, and so on. Each step waits until recent deliveries should have been announced.
     fn take_over(&mut self, now: u64) {
         let delay_us = MIN_TAKEOVER_US.max(4 * self.throughput.seed_latency_us());
+        let quick_us = MIN_TAKEOVER_US.min(4 * self.throughput.seed_latency_us());
         // A lagging node has enough to read from the other pullers.
         let saturated = self.picker.lag.is_lagging() && self.requests.bytes() > 0;
         for slot in self.blobs.next_blocked() {
@@ -151,7 +152,16 @@ impl Planner {
                     && self.sources.get(holder.source).is_some_and(|source| source.is_idle_for(now, delay_us))
                     && !is_behind_holder(now, blob, holder.source, &self.sources)
             };
-            if blob.holders.iter().any(is_idle_seed) {
+            // While a quick puller keeps this node busy, the others have only not announced their pieces yet.
+            let is_quick = |source: &Source| {
+                source.latency_us < quick_us
+                    && source.last_delivery_us + MIN_TAKEOVER_US > now
+                    && source.rate > 0
+            };
+            let is_supplying =
+                |holder: &Holder| holder.is_puller && self.sources.get(holder.source).is_some_and(is_quick);
+            let is_busy = blob.in_flight > 0 && blob.holders.iter().any(is_supplying);
+            if !is_busy && blob.holders.iter().any(is_idle_seed) {
                 blob.takeover_rank += 1;
                 blob.takeover_us = now;
                 blob.from_seeds = blob.unrequested.clone();
