@@ -408,6 +408,7 @@ impl Metrics {
         metrics.export_health(Arc::new(health));
         metrics.set_members(std::iter::empty());
         metrics.record_lookup(Tier::L1, None, Duration::ZERO);
+        metrics.repository_problems.with_label_values(&[""]).set(0);
         let gathered = metrics.registry.gather().into_iter().chain(metrics.unlabelled.gather());
         let own = gathered.map(|family| Family {
             name: family.name().to_owned(),
