@@ -76,7 +76,7 @@ impl Archive {
     }
 
     pub(super) fn note_stamp(&self) -> io::Result<()> {
-        if self.expects_stamp() { Ok(()) } else { self.write(STAMPED, &[], false) }
+        self.write(STAMPED, &[], false)
     }
 
     pub(super) fn purged(&self) -> Option<Rank> {

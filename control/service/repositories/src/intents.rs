@@ -134,15 +134,15 @@ impl Intents {
         changes.map(|(name, ..)| name).chain(&self.deferred).cloned().collect()
     }
 
-    /// Returns the value that the latest transaction of each ref gives it.
-    pub(super) fn newest_values(&self) -> HashMap<String, Option<Oid>> {
+    /// Returns the values that transactions give each ref, oldest first.
+    pub(super) fn new_values(&self) -> HashMap<String, Vec<Option<Oid>>> {
         let mut intents = Vec::from_iter(self.active.values());
         intents.sort_by_key(|intent| intent.created);
-        intents
-            .into_iter()
-            .flat_map(|intent| &intent.changes)
-            .map(|(name, _, new)| (name.clone(), *new))
-            .collect()
+        let mut values = HashMap::<_, Vec<_>>::new();
+        for (name, _, new) in intents.into_iter().flat_map(|intent| &intent.changes) {
+            values.entry(name.clone()).or_default().push(*new);
+        }
+        values
     }
 
     /// Returns the refs that Git is about to change.

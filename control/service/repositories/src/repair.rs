@@ -49,14 +49,18 @@ pub(super) struct Repairs {
 /// Returns the changes from the log to `refs` that no transaction explains.
 fn unexplained(repository: &LocalRepository, log: &Log, refs: &Refs, is_replaced: bool) -> Vec<RefChange> {
     let intents = repository.intents.lock();
-    let reported = intents.newest_values();
+    let reported = intents.new_values();
     let mut moving = intents.forwarded_refs();
     if !is_replaced {
         moving.extend(intents.logged_ahead());
     }
+    // Only the transactions after the logged value count. A backup can have the value of an earlier one.
+    let is_reported = |change: &RefChange| {
+        let values = reported.get(&change.name).into_iter().flatten().rev();
+        values.take_while(|value| **value != change.old).any(|value| *value == change.new)
+    };
     let mut changes = RefChange::between(&log.refs, refs);
-    changes
-        .retain(|change| reported.get(&change.name) != Some(&change.new) && !moving.contains(&change.name));
+    changes.retain(|change| !is_reported(change) && !moving.contains(&change.name));
     changes
 }
 
@@ -100,7 +104,14 @@ impl Repairs {
         // In a repository that this process cannot write, only missing objects show a restore.
         if Stamp::write(dir, name, position).is_ok() {
             state.stamp = Stamp::read(dir, name);
-            let _ = self.store.archive(name).note_stamp();
+            drop(state);
+            // After a power loss, a missing first stamp must not look like a restore.
+            let archive = self.store.archive(name);
+            if !archive.expects_stamp()
+                && std::fs::File::open(dir.join("velo")).and_then(|folder| folder.sync_all()).is_ok()
+            {
+                let _ = archive.note_stamp();
+            }
         }
     }
 
@@ -210,7 +221,7 @@ impl Repairs {
             error => error,
         })?;
         // After a crash, the log can also be ahead of a push that Git has not finished.
-        let reported = repository.intents.lock().newest_values();
+        let reported = repository.intents.lock().new_values();
         if !had_objects || restored.iter().any(|name| !reported.contains_key(name)) {
             let text = format!(
                 "was {what} on this node, and Velo has repaired it from its log ({})",
