@@ -87,7 +87,8 @@ impl Acknowledgements {
         holder: Option<NodeId>,
         missing: impl Fn(&HashSet<NodeId>) -> Option<String>,
     ) -> Result<(), RepositoryError> {
-        let (name, level) = (&verified.update.repository, verified.update.acknowledgement);
+        let name = &verified.update.repository;
+        let level = verified.update.acknowledgement;
         let mut holders = HashSet::from_iter(holder.into_iter().chain([self.cluster.node]));
         let others = nodes.iter().filter(|node| !holders.contains(*node));
         let mut requests = FuturesUnordered::from_iter(others.map(|node| self.poll_node(*node, verified)));

@@ -51,7 +51,9 @@ impl Repositories {
         names: impl WriteNames + 'static,
         sync: impl SyncPeer + 'static,
     ) -> Self {
-        let (node, peers, wakeup) = (cluster.node, cluster.peers(), names.changed());
+        let node = cluster.node;
+        let peers = cluster.peers();
+        let wakeup = names.changed();
         let velod = &peers.velod;
         let heads =
             Arc::new(Heads::new(Arc::clone(&cluster), names, sync, Etcd::new(&settings, &cluster.id)));

@@ -51,7 +51,8 @@ impl Objects {
         newest: &VerifiedUpdate,
         from: &[NodeId],
     ) -> Result<Arc<Snapshot>, RepositoryError> {
-        let (name, start) = (&repository.name, Instant::now());
+        let name = &repository.name;
+        let start = Instant::now();
         let snapshot_blob = newest.update.snapshot;
         self.store
             .fetch_blobs(name, "the snapshot", &[(snapshot_blob.blob, Some(snapshot_blob.size_bytes))], from)

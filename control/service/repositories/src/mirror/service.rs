@@ -343,8 +343,7 @@ impl Mirrors {
     }
 
     fn check_active(&self, node: NodeId) -> Result<(), Failure> {
-        let is_active = self.cluster.roster().get(&node).is_some_and(|entry| self.cluster.is_active(entry));
-        if is_active {
+        if self.heads.is_up(node) {
             Ok(())
         } else {
             Err(Failure::unavailable(format!(
