@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod audit;
+mod buckets;
 mod builds;
 mod device_list;
 mod entries;
@@ -32,6 +33,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub use audit::Audit;
+pub use buckets::{BucketFault, BucketSettings};
 pub use builds::{AnonymousRight, Builds};
 pub use device_list::{DeviceList, DeviceListError};
 pub use entries::{Entry, is_reloadable};
@@ -390,6 +392,8 @@ pub struct Origin {
     pub region: String,
     /// Whether S3 URLs have the bucket in the path instead of the host name.
     pub path_style: bool,
+    /// The settings of single buckets, in the form of [`BucketSettings`].
+    pub buckets: Vec<String>,
     /// Cluster-wide limit on the read rate from the origin and from URLs. 0 means unlimited.
     pub limit: Rate,
     /// Cluster-wide limit on the request rate. 0 means unlimited.
@@ -407,6 +411,7 @@ impl Default for Origin {
             endpoint: String::new(),
             region: String::new(),
             path_style: true,
+            buckets: Vec::new(),
             limit: Rate(0),
             requests_per_s: 0,
             connections: 4096,

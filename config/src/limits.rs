@@ -324,6 +324,9 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         let expected = "empty or the URL of an S3 service, such as https://minio.example:9000".into();
         return fail("origin.endpoint", expected, "a URL of another form".into());
     }
+    if let Err(fault) = crate::BucketSettings::parse_all(&origin.buckets) {
+        return fail("origin.buckets", fault.expected, fault.actual);
+    }
     if let Err(error) = crate::logging::filter(&log.level) {
         return fail("log.level", "a level such as info".into(), format!("{:?} ({error})", log.level));
     }

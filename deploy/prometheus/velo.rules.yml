@@ -161,6 +161,12 @@ groups:
         annotations:
           summary: "Names with fewer copies than their policy requires: {{ $value }}"
           description: "`velo status` on any node lists them, and `velo replicate status NAME` gives the reason."
+      - alert: VeloBackupBehind
+        expr: velo_control_backup_lag_seconds{job="velo"} > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "A version has waited over an hour for {{ $labels.instance }} to back it up"
+          description: "`velo backup status` lists the names with their reasons."
       - alert: VeloPinsIncomplete
         expr: velo_store_incomplete_pins{job="velo"} > 0
         for: 30m

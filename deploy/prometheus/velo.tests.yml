@@ -295,6 +295,20 @@ tests:
               summary: "Names with fewer copies than their policy requires: 1"
               description: "`velo status` on any node lists them, and `velo replicate status NAME` gives the reason."
 
+  - name: the origin takes no backup
+    interval: 1m
+    input_series:
+      - {series: 'velo_control_backup_lag_seconds{job="velo",instance="a"}', values: "0+60x70"}
+    alert_rule_test:
+      - {eval_time: 55m, alertname: VeloBackupBehind}
+      - eval_time: 65m
+        alertname: VeloBackupBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo, instance: a}
+            exp_annotations:
+              summary: "A version has waited over an hour for a to back it up"
+              description: "`velo backup status` lists the names with their reasons."
+
   - name: Redis is stopped, and a replica gets no pushes
     interval: 15s
     input_series:

@@ -49,6 +49,7 @@ class Import:
             for _ in pauses(_MAX_POLL_INTERVAL_S):
                 files = source.node.ask("GET", f"/v1/imports/{number}/files")
                 if files is not None:
+                    transfers.warn_if_stale(source.node.ask("GET", f"/v1/imports/{number}"))
                     return cls(source, url, number, files)
                 view = source.node.ask("GET", f"/v1/imports/{number}")
                 if view["state"] != "running" or view["files"]:

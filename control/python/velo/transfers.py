@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import time
 from typing import Any, Callable, List, NamedTuple, Optional, TypeVar
@@ -110,6 +111,12 @@ def start_import(source: Source, url: str, on_demand: bool = False) -> Any:
     return source.node.ask("POST", "/v1/imports", request, {"on_demand": "true"} if on_demand else None)
 
 
+def warn_if_stale(view: Any) -> None:
+    """Logs a warning if an import uses an earlier listing, because its bucket is down."""
+    if view.get("stale"):
+        logging.getLogger("velo").warning("%s", view["stale"])
+
+
 def wait_for_import(source: Source, url: str, view: Any) -> str:
     """Waits for the import with this status, and returns its id."""
     path = f"/v1/imports/{view['import']}"
@@ -129,6 +136,7 @@ def wait_for_import(source: Source, url: str, view: Any) -> str:
         message = f"{len(view['left_out'])} of the files of {url} could not be read, the first is {first['name']}: {first['why']}"
         codes = [file["code"] for file in view["left_out"] if file.get("code")] or ["unreachable"]
         raise from_code("mismatch" if "mismatch" in codes else codes[0], message)
+    warn_if_stale(view)
     return str(view["id"])
 
 

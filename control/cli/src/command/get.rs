@@ -215,7 +215,8 @@ impl Get {
                 downloads.as_mut(),
                 &interrupt,
                 &mut progress,
-            )?;
+            )?
+            .checked_for(request.delete)?;
             // Some files pass through the store. Move them out only if they were not stored before.
             // The files of a commit stay, for the next one.
             if keep == Keep::Received && !self.what.starts_with(get::commit::SCHEME) {
@@ -308,7 +309,8 @@ impl Get {
                     "repo:// needs a node on this host: clone the repository from the server's Git port",
                 ));
             }
-            true => import::import(node, &self.what, &request.filter, interrupt, &mut progress)
+            true => import::import(node, &self.what, &request.filter, interrupt, &mut progress)?
+                .checked_for(request.delete)
                 .map(|done| (done.id, done.left_out))?,
             // The requests for the ranges wait for a node that restarts.
             false if !self.ranges.is_empty() => (self.what.parse()?, Vec::new()),

@@ -1,5 +1,6 @@
 //! The commands, one file each.
 
+mod backup;
 mod bench;
 mod cluster;
 mod completions;
@@ -74,6 +75,8 @@ pub enum Command {
     Replicate(replicate::Replicate),
     Warm(warm::Warm),
     #[command(subcommand)]
+    Backup(backup::Backup),
+    #[command(subcommand)]
     Repo(repo::Repo),
     #[command(subcommand)]
     Oci(oci::Oci),
@@ -119,7 +122,7 @@ impl Command {
                 Reach::Any
             }
             Self::Warm(_) | Self::Replicate(_) | Self::Status(_) | Self::Peers(_) => Reach::Any,
-            Self::Purge(_) | Self::Token(_) | Self::Dashboard(_) => Reach::Any,
+            Self::Backup(_) | Self::Purge(_) | Self::Token(_) | Self::Dashboard(_) => Reach::Any,
             Self::Up(_) | Self::Daemon(_) | Self::Demo(_) | Self::Completions(_) | Self::Man(_) => {
                 Reach::NoNode
             }
@@ -167,6 +170,7 @@ impl Command {
             Self::Ref(command) => command.run(node),
             Self::Replicate(command) => command.run(node),
             Self::Warm(command) => command.run(node),
+            Self::Backup(command) => command.run(node),
             Self::Repo(command) => command.run(node),
             Self::Oci(command) => command.run(node),
             Self::Peers(command) => command.run(node),

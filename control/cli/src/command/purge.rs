@@ -34,11 +34,14 @@ pub struct Purge {
     /// Erase nothing while a node is cut off or has crashed, because it may have given the content a name
     #[arg(long)]
     wait_for_absent: bool,
+    /// Also erase the objects in the origin that nothing else needs
+    #[arg(long)]
+    origin: bool,
     /// Maximum time to wait for the nodes that are up. They continue afterwards
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
     wait: Duration,
     /// Show the last purges, and the nodes that have not confirmed them
-    #[arg(long, conflicts_with_all = ["what", "yes", "dry_run", "wait_for_absent"])]
+    #[arg(long, conflicts_with_all = ["what", "yes", "dry_run", "wait_for_absent", "origin"])]
     status: bool,
 }
 
@@ -54,6 +57,7 @@ impl Purge {
                 what: what.clone(),
                 dry_run,
                 wait_for_absent: self.wait_for_absent,
+                origin: self.origin,
             }))
         };
         if self.dry_run {
@@ -145,7 +149,7 @@ fn node_state(node: &PurgeNode) -> String {
 }
 
 fn format_reply(reply: &PurgeReply) -> String {
-    let PurgeReply { ids, removed_name, spared_for, equal_versions, in_origin, purge } = reply;
+    let PurgeReply { ids, removed_name, spared_for, equal_versions, in_origin, origin, purge } = reply;
     let mut text = format!(
         "{}: {}\n",
         purge.what,
@@ -181,9 +185,11 @@ fn format_reply(reply: &PurgeReply) -> String {
     if nodes.iter().all(|node| node.state != PurgeState::Pending && has_nothing(node)) {
         text += "No node that has responded has any of this content.\n";
     }
-    if *in_origin {
+    if let Some(removal) = origin {
+        text += &super::backup::format_removal(removal, purge.number.is_none());
+    } else if *in_origin {
         text += "The origin has the content, or cannot be checked. Nodes could fetch it from there again: \
-                 delete it from the bucket.\n";
+                 --origin erases it there too.\n";
     }
     for (node, path) in nodes.iter().flat_map(|node| node.user_files.iter().map(move |path| (node, path))) {
         text += &format!("Velo does not delete your file {path} on {}.\n", node.name);

@@ -44,7 +44,7 @@ pub struct Put {
     base: Option<String>,
     #[command(flatten)]
     delta_options: vm::DeltaOptions,
-    /// Also store it in the origin (the key origin.url)
+    /// Store it in the origin (the key origin.url) for good, with its name. This node's copy becomes cache
     #[arg(long)]
     origin: bool,
     /// Set a policy for this many copies, and wait for them before the name changes
@@ -201,6 +201,13 @@ impl Put {
                     .wait_for::<RefView>(move || control.send_long(routes::SetRef::request(ref_name, &put)))
                     .with_context(|| format!("{} is stored on this node", summary.id))?,
             );
+        }
+        if let (Some(view), Some(control), true) = (&name, &control, self.origin)
+            && let Err(error) =
+                super::backup::wait_for_name(control, &view.name, None, &interrupt, &mut progress)
+        {
+            interrupt.check()?;
+            node.output.warn(format!("the origin has the content, but not its name: {error:#}"));
         }
         if let Some(velod) = &mut hold {
             // If velod has restarted, the hold has ended already.

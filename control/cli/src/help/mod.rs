@@ -10,7 +10,10 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Manage disk space", &["du", "prune", "rm", "pin", "unpin", "purge"]),
     ("VM images, Git, containers and environments", &["vm", "repo", "oci", "env", "run"]),
     ("Watch and diagnose", &["status", "peers", "dashboard", "top", "doctor", "bench", "profile", "verify"]),
-    ("Administer the cluster", &["config", "cluster", "token", "login", "logout", "drain", "upgrade"]),
+    (
+        "Administer the cluster",
+        &["config", "cluster", "token", "login", "logout", "backup", "drain", "upgrade"],
+    ),
     ("Integrate", &["daemon", "kubernetes", "csi", "completions"]),
 ];
 

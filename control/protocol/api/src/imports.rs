@@ -5,6 +5,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ErrorView, JobPhase, PathFilter};
 
+/// Splits the URL of an object in a bucket from a suffix such as `?versionId=ID`, and returns the id too.
+pub fn split_version(url: &str) -> Option<(&str, &str)> {
+    let (object, query) = url.rsplit_once('?')?;
+    let (name, version) = query.split_once('=')?;
+    let is_bucket = matches!(url.split_once("://")?.0, "s3" | "gs" | "az");
+    let is_version = ["versionid", "generation"].iter().any(|known| known.eq_ignore_ascii_case(name));
+    (is_bucket && is_version && !version.is_empty() && !object.ends_with('/')).then_some((object, version))
+}
+
 /// Request of `POST /v1/imports`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -57,6 +66,9 @@ pub struct ImportView {
     /// The large files, while an import with `?placed=true` waits for their placement. Since 0.16.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<Vec<PlannedFile>>,
+    /// A warning, if the bucket is down and the files are those of an earlier listing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
 }
 
 /// A file that an import is about to fetch.

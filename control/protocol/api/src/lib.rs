@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod backup;
 pub mod ceiling;
 pub mod client;
 mod cluster;
@@ -46,6 +47,7 @@ mod warm;
 pub use velo_socket::Priority;
 
 pub use access::*;
+pub use backup::*;
 pub use cluster::*;
 pub use error::*;
 pub use fetch::*;

@@ -15,6 +15,9 @@ pub struct PurgeRequest {
     /// Erase nothing while a node is cut off or has crashed, because it may have given the content a name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wait_for_absent: bool,
+    /// Also erase the objects in the origin that nothing else needs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub origin: bool,
 }
 
 /// Response of `POST /v1/purges`.
@@ -28,8 +31,11 @@ pub struct PurgeReply {
     pub spared_for: Vec<String>,
     /// The other versions that have the same content, and are erased with it.
     pub equal_versions: Vec<String>,
-    /// Whether the origin has some of the content, or cannot be checked. Velo does not delete it there.
+    /// Whether the origin has some of the content, or cannot be checked. It is deleted there only on request.
     pub in_origin: bool,
+    /// The result of that request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<crate::OriginRemoval>,
     /// The state of the nodes.
     #[serde(flatten)]
     pub purge: PurgeView,

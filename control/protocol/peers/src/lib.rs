@@ -31,6 +31,7 @@
 
 pub mod access;
 pub mod authority;
+pub mod backup;
 pub mod builds;
 pub mod directory;
 pub mod drafts;

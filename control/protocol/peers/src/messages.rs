@@ -13,6 +13,7 @@ use velo_object::{BlobId, Failure, IdPrefix, NodeId, ObjectId};
 
 use crate::access::{AccessRequest, AccessResponse};
 use crate::authority::AuthorityCopy;
+use crate::backup::{BackupRequest, BackupResponse};
 use crate::builds::{BuildEntry, BuildRequest};
 use crate::directory::Key;
 use crate::drafts::{DownloadRequest, DownloadResponse};
@@ -193,6 +194,8 @@ pub enum PeerRequest {
     Copy(CopyRequest),
     /// Hands something over to the callee. [`PeerResponse::TakenOver`]. Since 0.17.0.
     Leaving(LeavingRequest),
+    /// About the backup in the origin. [`PeerResponse::Backup`]. Since 0.17.0.
+    Backup(BackupRequest),
 }
 
 /// A request for several members.
@@ -416,6 +419,8 @@ pub enum PeerResponse {
     Copy(CopyResponse),
     /// To [`PeerRequest::Leaving`]: false while the callee is still at work.
     TakenOver(bool),
+    /// To [`PeerRequest::Backup`].
+    Backup(BackupResponse),
 }
 
 impl PeerResponse {
@@ -476,6 +481,7 @@ impl PeerRequest {
             Self::Retention(request) => request.may_be_relayed(),
             Self::Paxos(message) => matches!(message.body, paxos::Request::Learn),
             Self::Copy(request) => matches!(request, CopyRequest::PushShares(_)),
+            Self::Backup(request) => matches!(request, BackupRequest::Push(_)),
             Self::Have { pulling, .. } => !pulling,
             _ => false,
         }
@@ -493,6 +499,7 @@ impl PeerRequest {
             Self::Renew { request } | Self::Admit(_, request) => request.len() <= 16 << 10,
             Self::Access(request) => request.within_limits(),
             Self::Download(request) => request.within_limits(),
+            Self::Backup(request) => request.within_limits(),
             Self::Leaving(request) => request.within_limits(),
             Self::Upload(request) => request.within_limits(),
             Self::Mirror(MirrorRequest::Document { request, .. }) => request.url.len() <= MAX_URL_BYTES,

@@ -53,9 +53,19 @@ impl NamePattern {
 
     /// Returns the patterns that match a name, from the most specific. No prefix matches Velo's own names.
     pub fn matching(name: &RefName) -> impl Iterator<Item = Self> {
-        let ends = (0..=name.as_str().len()).rev().filter(move |_| !is_internal(name.as_str()));
+        Self::covering(name).take(if is_internal(name.as_str()) { 1 } else { usize::MAX })
+    }
+
+    /// Like [`Self::matching`], for any name.
+    pub(crate) fn covering(name: &RefName) -> impl Iterator<Item = Self> {
+        let ends = (0..=name.as_str().len()).rev();
         std::iter::once(Self::exactly(name))
             .chain(ends.map(move |end| Self(format!("{}*", &name.as_str()[..end]))))
+    }
+
+    /// Returns whether this is the name, or a prefix of it.
+    pub fn covers(&self, name: &RefName) -> bool {
+        self.prefix().map_or(self.0 == name.as_str(), |prefix| name.as_str().starts_with(prefix))
     }
 
     /// Returns the prefix, unless this is a name.

@@ -3,6 +3,7 @@
 use velo_object::compat::Release;
 
 use crate::access::{AccessRequest, AccessResponse, Token};
+use crate::backup::{BackupPolicy, BackupRequest, BackupResponse};
 use crate::messages::{PeerRequest, PeerResponse, SignedRecord};
 use crate::replication::rollout::{Placement, RolloutRequest, RolloutResponse, Targets};
 use crate::replication::{CopyRequest, CopyRequirement, CopyResponse, Share};
@@ -129,6 +130,23 @@ impl Messages for Placement {
 
     fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
         records.into_iter().map(RolloutRequest::PushPlacement).map(PeerRequest::Rollout).collect()
+    }
+}
+
+impl Messages for BackupPolicy {
+    const SINCE: Release = Release(0, 17);
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Backup(BackupRequest::Pull(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        let PeerResponse::Backup(BackupResponse::Policies(records)) = response else { return None };
+        Some(Page { records, digests: None })
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Backup(BackupRequest::Push(records))]
     }
 }
 

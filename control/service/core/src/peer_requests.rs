@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use tokio::sync::Semaphore;
 use velo_authority::CERTIFICATE_LIFETIME;
 use velo_object::{Failure, FailureCode, NodeId};
+use velo_peers::backup::{BackupRequest, BackupResponse};
 use velo_peers::membership::{NetworkRequest, Tenure};
 use velo_peers::messages::{self, PeerRequest, PeerResponse, Relayed};
 use velo_runtime::{boxed, now_ms};
@@ -227,6 +228,18 @@ impl Layer for Core {
                 self.placer.handle_earlier_order(&keep, &release);
                 Ok(PeerResponse::Done)
             }
+            PeerRequest::Backup(BackupRequest::Push(records)) => {
+                self.backup
+                    .policies
+                    .merge(records)
+                    .await
+                    .into_iter()
+                    .try_for_each(|merged| merged.map(drop))?;
+                Ok(PeerResponse::Done)
+            }
+            PeerRequest::Backup(BackupRequest::Pull(digests)) => Ok(PeerResponse::Backup(
+                BackupResponse::Policies(self.backup.policies.lock().page(&digests, now_ms())),
+            )),
             PeerRequest::Copy(inner) => self.placer.handle(inner).await,
             PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
             PeerRequest::Retention(inner) => self.retention.handle(inner).await,
@@ -288,6 +301,7 @@ impl Layer for Core {
             | PeerRequest::Upload(_)
             | PeerRequest::Build(_)
             | PeerRequest::Leaving(_)
+            | PeerRequest::Backup(_)
             | PeerRequest::Overview { .. }
             | PeerRequest::Usage
             | PeerRequest::TestContent { .. } => {

@@ -93,6 +93,8 @@ pub struct Core {
     pub copies: Arc<Copies>,
     /// The decisions to keep or delete content.
     pub retention: Arc<Retention>,
+    /// The policies that keep names in the origin.
+    pub backup: Arc<crate::backup::Backup>,
     /// The space for writes.
     pub room: Room,
     /// Tokens, authors and the audit log.
@@ -176,6 +178,7 @@ impl Core {
                 Box::new(retention.purges.log().orders.clone()),
                 Box::new(retention.purges.log().timed.clone()),
                 Box::new(access.tokens.table.clone()),
+                Box::new(retention.history.backup.policies.clone()),
             ],
         ));
         metrics.set_identity(&cluster.profile.name, &cluster.profile.zone);
@@ -200,6 +203,7 @@ impl Core {
             replication,
             rollouts,
             placer,
+            backup: Arc::clone(&retention.history.backup),
             copies: Arc::clone(&retention.copies),
             retention,
             access,

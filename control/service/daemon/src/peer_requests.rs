@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use velo_core::loops::Loops;
 use velo_core::{Core, Layer};
 use velo_object::{Failure, NodeId};
+use velo_peers::backup::{BackupRequest, BackupResponse};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 
 use crate::observe::live::Live;
@@ -22,6 +23,7 @@ impl Layer for Services {
         self.repositories.start_loops(loops);
         self.uploads.start_loops(loops);
         self.builds.start_loops(loops);
+        self.backups.start_loops(loops);
         loops.start("leaving", &(Arc::clone(&self.leaving), loops.clone()), |(leaving, loops)| async move {
             loops.caught_up().await;
             leaving.leaving_loop().await;
@@ -43,6 +45,14 @@ impl Layer for Services {
             }
             PeerRequest::Leaving(inner) => {
                 self.leaving.handle(node, inner).await.map(PeerResponse::TakenOver)
+            }
+            PeerRequest::Backup(BackupRequest::Save { name, version, may_pass_on }) => {
+                Ok(PeerResponse::Backup(BackupResponse::Attempt(
+                    self.backups.handle_save(&name, version, may_pass_on).await,
+                )))
+            }
+            PeerRequest::Backup(BackupRequest::Query(name)) => {
+                Ok(PeerResponse::Backup(BackupResponse::Attempt(self.backups.attempt(&name))))
             }
             PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {

@@ -214,7 +214,8 @@ impl S3Node for LocalNode {
     }
 
     fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError> {
-        Ok(self.services.imports.sources.stores.bucket(&format!("s3://{name}/"))?.0)
+        Ok(Some(self.services.imports.sources.stores.bucket(&format!("s3://{name}/"))?.0)
+            .filter(|bucket| bucket.can_forward()))
     }
 
     async fn record_upload(&self, object: &SourceFile, content: SizedBlob) -> Result<(), VelodError> {

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use velo_backup::Backups;
 use velo_core::cluster::StartError;
 use velo_core::cluster::service::LIVENESS_GRACE;
 use velo_core::transfers::cache::Cache;
@@ -33,6 +34,7 @@ pub struct Services {
     pub(crate) builds: Arc<BuildCache>,
     pub(crate) repositories: Arc<Repositories>,
     pub(crate) leaving: Arc<Leaving>,
+    pub(crate) backups: Arc<Backups>,
     pub(crate) speed_tests: Arc<SpeedTests>,
     pub(crate) live: Arc<Live>,
     pub(crate) overviews: Overviews,
@@ -61,6 +63,7 @@ impl Services {
             Arc::clone(names),
             Arc::clone(sync),
         ));
+        let backups = Backups::new(&upstream, Arc::clone(&repositories));
         let leaving = Leaving::open(&upstream, Arc::clone(&uploads), Arc::clone(&repositories)).await?;
         let mut problem_reporters: Vec<Arc<dyn ReportProblems>> =
             vec![Arc::clone(admission) as _, Arc::clone(placer) as _, Arc::clone(&repositories) as _];
@@ -72,6 +75,7 @@ impl Services {
         problem_reporters.push(Arc::clone(&upstream.access.audit) as _);
         problem_reporters.push(Arc::clone(&upstream.health) as _);
         problem_reporters.push(Arc::clone(&leaving) as _);
+        problem_reporters.push(Arc::clone(&backups) as _);
         let live = Arc::new(Live::new(
             Arc::clone(cluster),
             names.table(),
@@ -87,7 +91,17 @@ impl Services {
             repositories: Arc::clone(&repositories),
         });
         let speed_tests = Arc::new(SpeedTests::new(Arc::clone(cluster)));
-        Ok(Arc::new(Self { upstream, uploads, builds, repositories, leaving, speed_tests, live, overviews }))
+        Ok(Arc::new(Self {
+            upstream,
+            uploads,
+            builds,
+            repositories,
+            leaving,
+            backups,
+            speed_tests,
+            live,
+            overviews,
+        }))
     }
 
     /// Expires old records for as long as the node runs.

@@ -1,10 +1,9 @@
-//! The certificate authorities of `AWS_CA_BUNDLE`, or of the profile's `ca_bundle`. Only the clients for S3 and its
+//! The certificate authorities of `AWS_CA_BUNDLE`, or of the profile's `ca_bundle`. Only the clients for buckets and their
 //! credentials trust them, in addition to those of the host.
 
 use std::error::Error;
 use std::sync::OnceLock;
 
-use object_store::ClientOptions;
 use reqwest::{Certificate, Client, ClientBuilder};
 
 use crate::install_tls_provider;
@@ -38,9 +37,4 @@ fn read(path: &str) -> Result<Vec<u8>, Box<dyn Error>> {
 pub(crate) fn add_to_builder(builder: ClientBuilder) -> ClientBuilder {
     builder
         .tls_certs_merge(PEM.get().and_then(|pem| Certificate::from_pem_bundle(pem).ok()).unwrap_or_default())
-}
-
-pub(crate) fn add_to_options(options: ClientOptions) -> ClientOptions {
-    let certificates = PEM.get().and_then(|pem| object_store::Certificate::from_pem_bundle(pem).ok());
-    certificates.into_iter().flatten().fold(options, ClientOptions::with_root_certificate)
 }

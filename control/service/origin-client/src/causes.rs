@@ -2,13 +2,10 @@
 
 use std::error::Error;
 
+use crate::RemoteError;
+
 fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())
-}
-
-/// Returns the outermost error of a type in the chain.
-pub(super) fn find_cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
-    chain(error).find_map(|cause| cause.downcast_ref())
 }
 
 /// Formats an error with its sources, on one line.
@@ -20,4 +17,14 @@ pub(super) fn error_chain(error: &(dyn Error + 'static)) -> String {
         }
     }
     reason.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Converts the error of an origin that is a folder.
+pub(super) fn folder_error(url: &str, error: &object_store::Error) -> RemoteError {
+    let url = url.to_owned();
+    match error {
+        object_store::Error::NotFound { .. } => RemoteError::NotFound(url),
+        object_store::Error::Precondition { .. } => RemoteError::Changed(url),
+        _ => RemoteError::Connection { url, reason: error_chain(error) },
+    }
 }

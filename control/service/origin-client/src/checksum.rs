@@ -62,6 +62,13 @@ impl Algorithm {
         format!("{HEADER_PREFIX}{}", self.name().to_ascii_lowercase())
     }
 
+    /// Returns the checksum of some bytes.
+    pub fn of(self, bytes: &[u8]) -> Vec<u8> {
+        let mut hasher = self.hasher();
+        hasher.update(bytes);
+        hasher.finish()
+    }
+
     /// Starts a checksum.
     pub fn hasher(self) -> Hasher {
         let crc = |algorithm, bytes| Hasher::Crc(Box::new(crc_fast::Digest::new(algorithm)), bytes);

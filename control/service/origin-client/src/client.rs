@@ -1,11 +1,15 @@
 //! The shared HTTP clients for downloads, and the translation of their errors.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use reqwest::{Client, ClientBuilder};
+use reqwest::{Client, ClientBuilder, Method, RequestBuilder, Response};
 
 use super::resolver::SpreadingResolver;
-use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, ca_bundle, install_tls_provider, trust_store};
+use super::{
+    CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, ca_bundle, install_tls_provider,
+    servers, trust_store,
+};
 
 /// Returns a builder with the settings of all HTTP clients for other servers.
 pub fn client_builder() -> ClientBuilder {
@@ -30,8 +34,8 @@ pub fn client() -> &'static Client {
     CLIENT.get_or_init(|| download_builder().build().expect("the default TLS configuration is valid"))
 }
 
-/// Returns the shared client for reads from S3.
-pub(super) fn s3_client() -> &'static Client {
+/// Returns the shared client for requests to buckets.
+pub(super) fn bucket_client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
         ca_bundle::add_to_builder(download_builder()).build().expect("the bundle was checked")
@@ -45,6 +49,36 @@ pub fn no_redirect_client() -> &'static Client {
         let builder = download_builder().redirect(reqwest::redirect::Policy::none());
         builder.build().expect("the default TLS configuration is valid")
     })
+}
+
+/// Returns the client for uploads. The read timeout of the others would expire while a large body is sent.
+pub(super) fn upload_client() -> &'static Client {
+    static CLIENT: OnceLock<Client> = OnceLock::new();
+    CLIENT.get_or_init(|| {
+        let builder = client_builder().http1_only().dns_resolver(Arc::new(SpreadingResolver));
+        ca_bundle::add_to_builder(builder).build().expect("the bundle was checked")
+    })
+}
+
+/// Returns the time that a server has for beginning its response to a read. It should respond to HEAD quickly.
+pub(super) fn response_timeout(method: &Method) -> Duration {
+    if method == Method::HEAD { STALL_TIMEOUT } else { FIRST_BYTE_TIMEOUT }
+}
+
+/// Sends a request for the file `url`, and records that its server has answered. Returns error responses too.
+pub(super) async fn send(
+    url: &str,
+    request: RequestBuilder,
+    timeout: Duration,
+) -> Result<Response, RemoteError> {
+    let response = tokio::time::timeout(timeout, request.send()).await;
+    let response = response
+        .map_err(|_| RemoteError::NoResponse(url.to_owned()))?
+        .map_err(|error| failed(url, &error))?;
+    if !matches!(response.status().as_u16(), 408 | 429 | 500..) {
+        servers::update(url, |state| state.answered_at = Some(tokio::time::Instant::now()));
+    }
+    Ok(response)
 }
 
 /// Converts a transport error. Only its root cause is quoted, because the outer message contains the URL with

@@ -3,10 +3,11 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use reqwest::header::{ETAG, HeaderMap};
+use reqwest::header::{CONTENT_RANGE, ETAG, HeaderMap};
 use velo_peers::mirror::Checksum;
 
 use super::checksum::{Algorithm, Hasher, TYPE_HEADER};
+use super::validator::google_hash;
 use super::{Chunks, RemoteError};
 
 /// A running hash, and the digest that the server reported.
@@ -36,10 +37,35 @@ impl Digest {
         Self(Some((Hasher::sha(algorithm), digest.to_vec())))
     }
 
+    /// Expects the checksum in the response to a GET of a whole object.
+    pub(super) fn of_body(headers: &HeaderMap) -> Self {
+        Self::of_other_clouds(headers).unwrap_or_else(|| Self::of_s3_body(headers))
+    }
+
+    /// Expects the checksum in a response that describes an object.
+    pub(super) fn of_object(headers: &HeaderMap) -> Self {
+        Self::of_other_clouds(headers).unwrap_or_else(|| Self::of_s3_object(headers))
+    }
+
+    /// Expects the fastest checksum of Google or Azure.
+    fn of_other_clouds(headers: &HeaderMap) -> Option<Self> {
+        let name = if headers.contains_key(CONTENT_RANGE) { "x-ms-blob-content-md5" } else { "content-md5" };
+        let of_azure = headers.get(name).filter(|_| headers.contains_key("x-ms-blob-type"));
+        let digests = [
+            (Algorithm::Crc32c, google_hash(headers, "crc32c=")),
+            (Algorithm::Md5, google_hash(headers, "md5=")),
+            (Algorithm::Md5, of_azure.and_then(|value| BASE64_STANDARD.decode(value).ok())),
+        ];
+        digests.into_iter().find_map(|(algorithm, digest)| {
+            let digest = digest.filter(|digest| digest.len() == algorithm.of(&[]).len())?;
+            Some(Self(Some((algorithm.hasher(), digest))))
+        })
+    }
+
     /// Expects the checksum in S3's response to a GET of a whole object, if it covers the object's bytes. The
     /// checksum of a multipart upload may instead cover the digests of its parts. S3 then appends their number,
     /// so that the value is no longer Base64.
-    pub(super) fn of_s3_body(headers: &HeaderMap) -> Self {
+    fn of_s3_body(headers: &HeaderMap) -> Self {
         if headers.get(TYPE_HEADER).is_some_and(|kind| kind != "FULL_OBJECT") {
             return Self::none();
         }
@@ -51,7 +77,7 @@ impl Digest {
 
     /// Like [`Self::of_s3_body`], for the response to a HEAD. Other clients verify this value only if its type is
     /// stated, so services may mark it wrongly. Without a type, it counts only for an object of one part.
-    pub(super) fn of_s3_object(headers: &HeaderMap) -> Self {
+    fn of_s3_object(headers: &HeaderMap) -> Self {
         let is_multipart = headers.get(ETAG).is_none_or(|etag| etag.as_bytes().contains(&b'-'));
         if is_multipart && !headers.contains_key(TYPE_HEADER) {
             Self::none()
@@ -124,6 +150,21 @@ mod tests {
         ] {
             assert_eq!(accepts(Digest::of_s3_body, &[header]), VERIFIED, "{header:?}");
         }
+    }
+
+    #[test]
+    fn the_checksums_of_google_and_azure_count_if_they_cover_the_body() {
+        let hash = ("x-goog-hash", "other=AA==, crc32c=4waSgw==");
+        let stored = ("x-goog-stored-content-encoding", "gzip");
+        let azure = [("x-ms-blob-type", "BlockBlob"), ("content-md5", "JfnnlDI7RTiF9RgfG2JNCw==")];
+        assert_eq!(accepts(Digest::of_body, &[hash]), VERIFIED);
+        assert_eq!(accepts(Digest::of_body, &[hash, stored]), IGNORED);
+        assert_eq!(accepts(Digest::of_body, &[hash, stored, ("content-encoding", "gzip")]), VERIFIED);
+        assert_eq!(accepts(Digest::of_body, &azure), VERIFIED);
+        assert_eq!(
+            accepts(Digest::of_object, &[azure[0], azure[1], ("content-range", "bytes 0-0/9")]),
+            IGNORED
+        );
     }
 
     #[test]

@@ -14,7 +14,8 @@ use reqwest::header::{HeaderMap, RETRY_AFTER};
 use tokio::time::{Instant, timeout};
 use velo_runtime::bounded::BoundedCache;
 
-use super::retry::{parse_retry_after, server};
+use super::retry::parse_retry_after;
+use super::server;
 
 /// Time without a response after which a server is silent. Clients of the hub wait for 10 s.
 const PATIENCE: Duration = Duration::from_secs(5);

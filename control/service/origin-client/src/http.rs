@@ -5,19 +5,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use reqwest::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderValue, RANGE,
-    TRANSFER_ENCODING,
-};
+use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderValue, RANGE, TRANSFER_ENCODING};
 use reqwest::{Method, Response, StatusCode, Version};
 use velo_runtime::boxed;
 
-use super::client::{client, failed};
+use super::client::failed;
 use super::metered::{MeteredFile, Metering};
+use super::redirect::{Redirect, WebLink};
 use super::response::ErrorResponse;
-use super::{
-    Chunks, Digest, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url,
-};
+use super::service::Service;
+use super::{Chunks, Digest, RemoteError, Validator, VersionCheck, redact_url};
 
 /// The storage classes of S3 and Azure whose objects must be restored before a read.
 const ARCHIVE_CLASSES: [&str; 5] =
@@ -40,6 +37,7 @@ pub struct HttpFile {
     access: Access,
     /// Set if requests count against the hub's rate limit.
     metered: Option<Arc<MeteredFile>>,
+    redirect: Arc<Redirect>,
 }
 
 /// Sends authenticated requests to a bucket or registry.
@@ -72,7 +70,7 @@ impl HttpFile {
     /// Creates a file that is read with an optional bearer token.
     pub fn new(url: String, token: Option<String>) -> Self {
         let access = token.map_or(Access::Anonymous, Access::Token);
-        Self { address: url.clone(), url, access, metered: None }
+        Self { address: url.clone(), url, access, metered: None, redirect: Arc::default() }
     }
 
     /// Subjects the file's requests to the hub's rate limit.
@@ -101,7 +99,7 @@ impl HttpFile {
 
     /// Creates a file whose requests `signer` sends. `address` is its HTTP URL.
     pub(super) fn signed(url: String, address: String, signer: Arc<dyn RequestSigner>) -> Self {
-        Self { url, address, access: Access::Signed(signer), metered: None }
+        Self { url, address, access: Access::Signed(signer), metered: None, redirect: Arc::default() }
     }
 
     /// Returns the file's URL.
@@ -128,30 +126,15 @@ impl HttpFile {
         }
         match &self.access {
             Access::Signed(bucket) => bucket.send_signed(method, self, headers).await,
-            Access::Anonymous | Access::Token(_) => self.send_to(&self.address, method, headers).await,
+            _ if method == Method::GET && headers.contains_key(RANGE) => {
+                self.redirect.get(self.link(), &headers).await
+            }
+            Access::Anonymous | Access::Token(_) => self.link().follow(method, &headers).await,
         }
     }
 
-    /// Sends one request to this address, without adding a signature.
-    pub(super) async fn send_to(
-        &self,
-        address: &str,
-        method: Method,
-        headers: HeaderMap,
-    ) -> Result<Response, RemoteError> {
-        let client =
-            if matches!(self.access, Access::Signed(_)) { crate::client::s3_client() } else { client() };
-        // Compression would change the size and the ranges.
-        let mut request =
-            client.request(method.clone(), address).header(ACCEPT_ENCODING, "identity").headers(headers);
-        if let Some(token) = self.token() {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-        }
-        // A server should respond to HEAD quickly.
-        let timeout = if method == Method::HEAD { STALL_TIMEOUT } else { FIRST_BYTE_TIMEOUT };
-        let response = tokio::time::timeout(timeout, request.send()).await;
-        let response = response.map_err(|_| RemoteError::NoResponse(self.url.clone()))?;
-        response.map_err(|error| failed(&self.url, &error))
+    fn link(&self) -> WebLink<'_> {
+        WebLink { url: &self.url, token: self.token() }
     }
 
     /// Sends one request, and converts an error response into an error.
@@ -201,7 +184,7 @@ impl HttpFile {
     }
 
     /// Starts downloading the file or a range. Fails for an unexpected version. The server may send less than
-    /// the range. The body of a whole S3 object ends with an error unless it matches its checksum.
+    /// the range. The body of a whole object ends with an error unless it matches its checksum.
     pub(super) async fn open(
         &self,
         range: Option<&Range<u64>>,
@@ -215,9 +198,9 @@ impl HttpFile {
             let bytes = format!("bytes={}-{}", range.start, range.end - 1);
             headers.insert(RANGE, bytes.parse().expect("a valid header value"));
         }
-        // S3 has no checksums for ranges. A caller that knows the hash needs none.
-        let wants_checksum = self.is_s3_object() && range.is_none() && *expected != VersionCheck::Hash;
-        if wants_checksum {
+        // Checksums cover no ranges. A caller that knows the hash needs none.
+        let wants_checksum = range.is_none() && *expected != VersionCheck::Hash;
+        if wants_checksum && self.is_s3_object() {
             request_checksum(&mut headers);
         }
         headers.extend(validator.and_then(Validator::precondition));
@@ -238,25 +221,32 @@ impl HttpFile {
             return Err(RemoteError::NoRange(self.url.clone()));
         }
         let (url, is_framed) = (self.url.clone(), has_framing(&response));
-        let digest = if wants_checksum { Digest::of_s3_body(response.headers()) } else { Digest::none() };
+        let digest = if wants_checksum { Digest::of_body(response.headers()) } else { Digest::none() };
         let chunks = response.bytes_stream().map_err(move |error| failed(&url, &error)).boxed();
         Ok(ResponseBody { chunks: digest.verify(chunks, &self.url), has_framing: is_framed })
     }
 
     /// Whether [`Self::checksum`] needs a request.
     pub(super) fn may_have_checksum(&self, expected: &VersionCheck) -> bool {
-        self.is_s3_object() && matches!(expected, VersionCheck::Validator(_))
+        let host = super::server(&self.url);
+        let is_link =
+            [".blob.core.windows.net", "storage.googleapis.com"].iter().any(|end| host.ends_with(end));
+        (is_link || Service::of(&self.url).is_some()) && matches!(expected, VersionCheck::Validator(_))
     }
 
-    /// Returns the checksum that S3 has for this version of the object.
+    /// Returns the checksum that the service has for this version of the object.
     pub(super) async fn checksum(&self, expected: &VersionCheck) -> Result<Digest, RemoteError> {
         let mut headers = HeaderMap::new();
-        request_checksum(&mut headers);
-        let response = self.send_checked(Method::HEAD, headers).await?;
+        let response = if self.is_s3_object() {
+            request_checksum(&mut headers);
+            self.send_checked(Method::HEAD, headers).await?
+        } else {
+            self.describe().await?
+        };
         // The requests for the content report another version.
         let is_expected = matches!(expected, VersionCheck::Validator(validator)
             if validator.matches(&Validator::from_headers(response.headers())));
-        Ok(if is_expected { Digest::of_s3_object(response.headers()) } else { Digest::none() })
+        Ok(if is_expected { Digest::of_object(response.headers()) } else { Digest::none() })
     }
 }
 
@@ -297,7 +287,7 @@ pub(super) fn has_framing(response: &Response) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::header;
+    use axum::http::header::{self, AUTHORIZATION};
     use axum::response::IntoResponse as _;
     use parking_lot::Mutex;
 

@@ -9,9 +9,7 @@ mod ca_bundle;
 mod causes;
 pub mod checksum;
 mod client;
-mod clouds;
 mod concurrency;
-mod connector;
 mod credentials;
 mod digest;
 pub mod health;
@@ -28,15 +26,16 @@ mod pipe;
 mod probe;
 mod range;
 mod read;
-mod region;
+mod redirect;
 mod resolver;
 mod response;
 mod retry;
 mod sequential;
-mod store_error;
+mod servers;
+mod service;
+mod storage;
 mod trust_store;
 mod validator;
-mod write;
 mod xml;
 
 use std::sync::{Arc, Once};
@@ -48,7 +47,7 @@ use object_store::path::Path;
 use velo_object::{ErrorCode, Failure, FailureCode};
 use velo_runtime::boxed;
 
-pub use bucket::Bucket;
+pub use bucket::{Bucket, UploadBody};
 pub use client::{client, client_builder, failed as request_failed, no_redirect_client};
 pub use digest::Digest;
 pub use http::HttpFile;
@@ -60,11 +59,12 @@ pub use objects::ObjectStores;
 pub use pipe::PipeWriter;
 pub use probe::ProbeResult;
 pub use range::Ranges;
-pub use retry::{current_delay, record_delay, server, with_retries};
-pub use store_error::from_store_error;
+pub use retry::with_retries;
+pub use servers::{current_delay, record_delay, server, wait_for_outage};
+pub use service::{split_bucket, url_of_version};
+pub use storage::{Multipart, Storage};
 pub use validator::{Validator, VersionCheck};
 pub use velo_api::{redact_url, redact_urls_in};
-pub use write::UploadBody;
 pub use xml::Element;
 
 /// Timeout for establishing a connection.
@@ -99,6 +99,14 @@ pub enum RemoteError {
         /// The URL to display.
         url: String,
         /// The server's response, and a suggested fix.
+        reason: String,
+    },
+    /// This node has no credentials, so the server was not asked.
+    #[error("{} may not be read: {}", redact_url(url), redact_urls_in(reason))]
+    NoCredentials {
+        /// The URL to display.
+        url: String,
+        /// The cause, and a suggested fix.
         reason: String,
     },
     /// The object must be restored from an archive first.
@@ -184,7 +192,7 @@ impl RemoteError {
     pub fn failure_code(&self) -> FailureCode {
         match self {
             Self::NotFound(_) => FailureCode::NotFound,
-            Self::Denied { .. } => FailureCode::Denied,
+            Self::Denied { .. } | Self::NoCredentials { .. } => FailureCode::Denied,
             Self::Archived { .. } => FailureCode::Archived,
             Self::Changed(_) => FailureCode::Changed,
             Self::Damaged(_) => FailureCode::Mismatch,
@@ -202,6 +210,26 @@ impl RemoteError {
     /// Whether the server is unreachable or busy.
     pub fn is_transient(&self) -> bool {
         matches!(self.failure_code(), FailureCode::NoRoute | FailureCode::Unavailable)
+    }
+
+    /// Returns the URL and the cause, if the error has both.
+    fn parts(&self) -> Option<(&str, &str)> {
+        match self {
+            Self::Denied { url, reason }
+            | Self::NoCredentials { url, reason }
+            | Self::Busy { url, reason, .. }
+            | Self::NoRoute { url, reason }
+            | Self::Connection { url, reason }
+            | Self::Failed { url, reason } => Some((url, reason)),
+            _ => None,
+        }
+    }
+
+    /// Words the error for a write.
+    fn of_write(self) -> Self {
+        let Some((url, reason)) = self.parts() else { return self };
+        let message = format!("{} cannot be written: {}", redact_url(url), redact_urls_in(reason));
+        Self::Reported(Failure::new(self.failure_code(), message))
     }
 
     /// Creates the error for a failed attempt to connect.
@@ -238,16 +266,16 @@ pub struct Remote {
 /// The location of an external file.
 #[derive(Debug, Clone)]
 pub enum Location {
-    /// An object in a folder or bucket that is read through `object_store`.
-    Object {
-        /// The bucket or folder.
+    /// A file in a folder of this host.
+    Folder {
+        /// The folder.
         store: Arc<dyn ObjectStore>,
         /// The object's key.
         path: Path,
         /// The URL for messages.
         url: String,
     },
-    /// A file over HTTP, which may be an object of S3.
+    /// A file over HTTP, which may be an object in a bucket.
     Http(HttpFile),
 }
 
@@ -255,7 +283,7 @@ impl Remote {
     /// Returns the URL for messages.
     pub fn url(&self) -> &str {
         match &self.location {
-            Location::Object { url, .. } => url,
+            Location::Folder { url, .. } => url,
             Location::Http(file) => file.url(),
         }
     }
@@ -267,9 +295,9 @@ impl Remote {
         self.limit.acquire_request(self.url()).await;
         let (store, path, url) = match &self.location {
             Location::Http(file) => return file.probe().await,
-            Location::Object { store, path, url } => (store, path, url),
+            Location::Folder { store, path, url } => (store, path, url),
         };
-        let meta = store.head(path).await.map_err(|error| from_store_error(url, &error))?;
+        let meta = store.head(path).await.map_err(|error| causes::folder_error(url, &error))?;
         let validator = Validator { etag: meta.e_tag, modified: None, size_bytes: Some(meta.size) };
         let ranges = validator.etag.is_some();
         Ok(ProbeResult::File { validator, ranges })
@@ -287,7 +315,7 @@ impl Remote {
     #[boxed]
     pub async fn readable_size(&self) -> Result<Option<u64>, RemoteError> {
         match &self.location {
-            Location::Object { .. } => self.size().await,
+            Location::Folder { .. } => self.size().await,
             Location::Http(file) => file.readable_size().await,
         }
     }
@@ -296,9 +324,9 @@ impl Remote {
     #[boxed]
     pub async fn size(&self) -> Result<Option<u64>, RemoteError> {
         match &self.location {
-            Location::Object { store, path, url } => {
+            Location::Folder { store, path, url } => {
                 use object_store::ObjectStoreExt as _;
-                let meta = store.head(path).await.map_err(|error| from_store_error(url, &error))?;
+                let meta = store.head(path).await.map_err(|error| causes::folder_error(url, &error))?;
                 Ok(Some(meta.size))
             }
             Location::Http(file) => file.size().await,

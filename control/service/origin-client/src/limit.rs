@@ -128,6 +128,7 @@ impl Limit {
 
     /// Waits until one more request may be made.
     pub(super) async fn acquire_request(&self, url: &str) {
+        crate::servers::wait_for_pause(url).await;
         self.acquire(&self.requests, &self.requests_per_s, 1, url).await;
     }
 

@@ -4,13 +4,12 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use object_store::list::PaginatedListOptions;
 use velo_runtime::boxed;
 
 use super::bucket::Bucket;
-use super::clouds::PagedStore;
+use super::service::Service;
 use super::xml::Element;
-use super::{RemoteError, from_store_error, with_retries};
+use super::{RemoteError, servers, with_retries};
 
 /// Maximum size of a listing page: 1,000 keys of 1,000 characters, each escaped as an XML entity.
 const MAX_PAGE_BYTES: usize = 16 << 20;
@@ -28,24 +27,39 @@ pub struct Object {
     pub modified: String,
 }
 
+/// Some services omit the quotes of an ETag in listings.
+fn quoted(etag: Option<&str>) -> Option<String> {
+    etag.map(|etag| etag.trim().trim_matches('"'))
+        .filter(|etag| !etag.is_empty())
+        .map(|etag| format!("\"{etag}\""))
+}
+
 impl Object {
     fn parse(object: &Element) -> Option<Self> {
-        // Some services omit the quotes of an ETag in listings.
-        let etag =
-            object.get("ETag").map(|etag| etag.trim().trim_matches('"')).filter(|etag| !etag.is_empty());
         Some(Self {
             key: object.get("Key")?.to_owned(),
             size_bytes: object.get("Size")?.trim().parse().ok()?,
-            etag: etag.map(|etag| format!("\"{etag}\"")),
+            etag: quoted(object.get("ETag")),
             modified: object.get("LastModified").unwrap_or_default().to_owned(),
         })
     }
-}
 
-/// The client that requests the pages.
-pub(super) enum Service {
-    S3(Arc<Bucket>),
-    Store(Arc<dyn PagedStore>),
+    /// Parses a blob of Azure. A directory gets the form of S3's markers.
+    fn parse_blob(blob: &Element) -> Option<Self> {
+        let properties = blob.children_named("Properties").next()?;
+        let size_bytes = properties.get("Content-Length")?.trim().parse().ok()?;
+        let mark = blob
+            .children_named("Metadata")
+            .find_map(|all| all.get("hdi_isfolder").or_else(|| all.get("Hdi_isfolder")));
+        let is_directory = mark.is_some_and(|mark| mark.eq_ignore_ascii_case("true"))
+            || properties.get("ResourceType") == Some("directory");
+        Some(Self {
+            key: [blob.get("Name")?, if is_directory && size_bytes == 0 { "/" } else { "" }].concat(),
+            size_bytes,
+            etag: quoted(properties.get("Etag")),
+            modified: properties.get("Last-Modified").unwrap_or_default().to_owned(),
+        })
+    }
 }
 
 /// The position of a page.
@@ -63,19 +77,18 @@ struct Page {
 }
 
 /// A running listing.
-pub struct Pages<'a> {
-    service: Service,
-    /// The URL for messages.
-    url: &'a str,
-    prefix: &'a str,
+pub struct Pages {
+    bucket: Arc<Bucket>,
+    prefix: String,
     /// `None` after the last page.
     cursor: Option<Cursor>,
     visited: HashSet<Cursor>,
 }
 
-impl<'a> Pages<'a> {
-    pub(super) fn new(service: Service, url: &'a str, prefix: &'a str) -> Self {
-        Self { service, url, prefix, cursor: Some(Cursor::Start), visited: HashSet::new() }
+impl Pages {
+    /// Prepares to list the keys that begin with `prefix`.
+    pub fn new(bucket: Arc<Bucket>, prefix: String) -> Self {
+        Self { bucket, prefix, cursor: Some(Cursor::Start), visited: HashSet::new() }
     }
 
     /// Returns the objects of the next page, which may be empty, or `None` at the end.
@@ -85,9 +98,9 @@ impl<'a> Pages<'a> {
     #[boxed]
     pub async fn next_page(&mut self) -> Result<Option<Vec<Object>>, RemoteError> {
         let Some(cursor) = &self.cursor else { return Ok(None) };
-        let Page { objects, next } = match &self.service {
-            Service::S3(bucket) => self.s3_page(bucket, cursor).await?,
-            Service::Store(store) => self.store_page(store, cursor).await?,
+        let Page { objects, next } = match self.bucket.service {
+            Service::S3 | Service::Google => self.s3_page(cursor).await?,
+            Service::Azure => self.azure_page(cursor).await?,
         };
         if next.as_ref().is_some_and(|next| !self.visited.insert(next.clone())) {
             return Err(self.incomplete());
@@ -96,22 +109,16 @@ impl<'a> Pages<'a> {
         Ok(Some(objects))
     }
 
-    async fn s3_page(&self, bucket: &Arc<Bucket>, cursor: &Cursor) -> Result<Page, RemoteError> {
-        let prefix = ("prefix", self.prefix);
+    async fn s3_page(&self, cursor: &Cursor) -> Result<Page, RemoteError> {
+        let prefix = ("prefix", self.prefix.as_str());
         let parameters = match cursor {
             Cursor::Start => vec![("list-type", "2"), prefix],
             Cursor::Token(token) => vec![("list-type", "2"), prefix, ("continuation-token", token.as_str())],
             Cursor::Marker(key) => vec![prefix, ("marker", key.as_str())],
         };
-        let file = bucket.listing_page(self.prefix, &parameters);
-        let body = with_retries(|| file.read_text(MAX_PAGE_BYTES)).await?;
-        let invalid = || {
-            self.failed("the response is not a list of objects: check that origin.endpoint is an S3-compatible service")
-        };
-        let list =
-            Element::parse(&body).filter(|list| list.name() == "ListBucketResult").ok_or_else(invalid)?;
+        let list = self.request(&parameters, "ListBucketResult").await?;
         let objects: Option<Vec<Object>> = list.children_named("Contents").map(Object::parse).collect();
-        let objects = objects.ok_or_else(invalid)?;
+        let objects = objects.ok_or_else(|| self.invalid())?;
         let text = |name| list.get(name).filter(|text| !text.is_empty()).map(str::to_owned);
         let is_truncated = text("IsTruncated").map(|text| !text.trim().eq_ignore_ascii_case("false"));
         let next = match (text("NextContinuationToken").map(Cursor::Token), is_truncated) {
@@ -126,22 +133,31 @@ impl<'a> Pages<'a> {
         Ok(Page { objects, next })
     }
 
-    async fn store_page(&self, store: &Arc<dyn PagedStore>, cursor: &Cursor) -> Result<Page, RemoteError> {
-        let prefix = Some(self.prefix).filter(|prefix| !prefix.is_empty());
-        let token = if let Cursor::Token(token) = cursor { Some(token) } else { None };
-        let page = with_retries(|| async {
-            let options = PaginatedListOptions { page_token: token.cloned(), ..Default::default() };
-            store.list_paginated(prefix, options).await.map_err(|error| from_store_error(self.url, &error))
-        });
-        let page = page.await?;
-        let objects = page.result.objects.into_iter().map(|meta| Object {
-            key: meta.location.to_string(),
-            size_bytes: meta.size,
-            etag: meta.e_tag,
-            modified: meta.last_modified.to_rfc3339(),
-        });
-        let next = page.page_token.filter(|token| !token.is_empty()).map(Cursor::Token);
-        Ok(Page { objects: objects.collect(), next })
+    async fn azure_page(&self, cursor: &Cursor) -> Result<Page, RemoteError> {
+        let mut parameters =
+            vec![("restype", "container"), ("comp", "list"), ("include", "metadata"), ("maxresults", "1000")];
+        parameters.extend((!self.prefix.is_empty()).then_some(("prefix", self.prefix.as_str())));
+        if let Cursor::Token(token) = cursor {
+            parameters.push(("marker", token));
+        }
+        let list = self.request(&parameters, "EnumerationResults").await?;
+        let blobs = list.children_named("Blobs").flat_map(|blobs| blobs.children_named("Blob"));
+        let objects = blobs.map(Object::parse_blob).collect::<Option<_>>().ok_or_else(|| self.invalid())?;
+        let next = list.get("NextMarker").filter(|token| !token.is_empty());
+        Ok(Page { objects, next: next.map(|token| Cursor::Token(token.to_owned())) })
+    }
+
+    async fn request(&self, parameters: &[(&str, &str)], root: &str) -> Result<Element, RemoteError> {
+        let file = self.bucket.listing_page(&self.prefix, parameters);
+        servers::wait_for_pause(file.url()).await;
+        let body = with_retries(|| file.read_text(MAX_PAGE_BYTES)).await?;
+        Element::parse(&body).filter(|list| list.name() == root).ok_or_else(|| self.invalid())
+    }
+
+    fn invalid(&self) -> RemoteError {
+        self.failed(
+            "the response is not a list of objects: check that origin.endpoint is an S3-compatible service",
+        )
     }
 
     fn incomplete(&self) -> RemoteError {
@@ -152,6 +168,6 @@ impl<'a> Pages<'a> {
     }
 
     fn failed(&self, reason: &str) -> RemoteError {
-        RemoteError::Failed { url: self.url.to_owned(), reason: reason.to_owned() }
+        RemoteError::Failed { url: format!("{}/{}", self.bucket.url, self.prefix), reason: reason.to_owned() }
     }
 }

@@ -12,13 +12,14 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION, RANGE, RETRY_AFTER};
-use reqwest::{Method, Response, StatusCode, Url};
+use reqwest::header::{HeaderMap, RANGE, RETRY_AFTER};
+use reqwest::{Method, Response, StatusCode};
 use velo_peers::hub::{HubLocation, HubRequest, HubResponse};
 use velo_peers::readers::Key;
 
 use super::RemoteError;
-use super::client::{client, failed, no_redirect_client};
+use super::client::{client, no_redirect_client};
+use super::redirect::{WebLink, is_expired, redirect_target};
 use super::retry::parse_retry_after;
 
 /// Maximum number of redirects for one request.
@@ -245,27 +246,10 @@ impl MeteredFile {
         address: &str,
         headers: &HeaderMap,
     ) -> Result<Response, RemoteError> {
-        let mut request = client.request(method, address).headers(headers.clone());
-        request = request.header(reqwest::header::ACCEPT_ENCODING, "identity");
-        let origin = |url: &str| Url::parse(url).map(|url| url.origin());
-        if let (Some(token), Ok(hub), Ok(target)) = (&self.token, origin(&self.url), origin(address))
-            && hub == target
-        {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-        }
-        request.send().await.map_err(|error| failed(&self.url, &error))
+        WebLink { url: &self.url, token: self.token.as_deref() }
+            .request(client, method, address, headers)
+            .await
     }
-}
-
-/// Returns the URL to which the response from `address` redirects, if any.
-fn redirect_target(address: &str, response: &Response) -> Option<String> {
-    let target = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?;
-    Some(Url::parse(address).ok()?.join(target.to_str().ok()?).ok()?.into())
-}
-
-/// Whether a status indicates that a storage URL has expired.
-fn is_expired(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 400 | 401 | 403 | 404 | 410)
 }
 
 #[cfg(test)]
@@ -356,7 +340,7 @@ mod tests {
                 (_, "/renamed") => "/public".to_owned(),
                 _ => format!("{storage}/{}", request.header(RANGE)),
             };
-            (StatusCode::FOUND, [(LOCATION, target)]).into_response()
+            (StatusCode::FOUND, [(header::LOCATION, target)]).into_response()
         });
         let hub = hub.await;
         let metering = Metering::new(Arc::new(LocalBudget::default()));

@@ -1,30 +1,22 @@
-//! Opens buckets and folders as the configuration and the environment describe: by `object_store`, or as a
-//! [`Bucket`] of S3 where possible.
+//! Opens buckets as the configuration and the environment describe.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::local::LocalFileSystem;
-use object_store::path::Path;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use parking_lot::Mutex;
+use velo_config::BucketSettings;
 use velo_runtime::bounded::BoundedCache;
 
-use super::bucket::{Bucket, DEFAULT_REGION};
-use super::causes::error_chain;
-use super::clouds::{self, Cloud, PagedStore};
-use super::connector::Connector;
+use super::bucket::{Bucket, S3Account};
 use super::credentials::{Audiences, Credentials, ServiceSettings, SharedFiles};
-use super::listing::{Pages, Service};
-use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, install_tls_provider};
+use super::service::{split_bucket, split_key};
+use super::{HttpFile, Limit, Location, RemoteError, install_tls_provider};
 
-/// Timeout of one `object_store` request, including its body.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of cached bucket clients.
 const MAX_CLIENTS: usize = 64;
+/// The region if no setting names one.
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// The settings for object storage, and a cache of bucket clients.
 #[derive(Debug, Default)]
@@ -37,63 +29,7 @@ pub struct ObjectStores {
     /// The access keys of that endpoint.
     own_keys: Vec<String>,
     account: OnceLock<S3Account>,
-    open: Mutex<BoundedCache<String, S3Clients, MAX_CLIENTS>>,
-    clouds: Mutex<BoundedCache<(Cloud, String), Arc<dyn PagedStore>, MAX_CLIENTS>>,
-}
-
-/// The settings and credentials that all S3 buckets share.
-#[derive(Debug)]
-struct S3Account {
-    region: String,
-    /// `None` for AWS.
-    endpoint: Option<String>,
-    credentials: Arc<Credentials>,
-}
-
-impl S3Account {
-    /// Takes each setting from the configuration, else from the environment, else from the profile.
-    fn new(config: &velo_config::Origin, own_endpoint: Option<SocketAddr>, own_keys: &[String]) -> Self {
-        let environment = AmazonS3Builder::from_env();
-        let variable = |key| environment.get_config_value(&key);
-        let first =
-            |values: &[Option<String>]| values.iter().flatten().find(|value| !value.is_empty()).cloned();
-        let files = SharedFiles::of_this_process();
-        if let Some(path) = files.ca_bundle() {
-            crate::ca_bundle::load(&path);
-        }
-        let ServiceSettings { region, endpoint } = files.service_settings();
-        let region = first(&[Some(config.region.clone()), variable(AmazonS3ConfigKey::Region), region]);
-        let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
-        let endpoint = first(&[
-            Some(config.endpoint.clone()),
-            variable(AmazonS3ConfigKey::S3Endpoint),
-            variable(AmazonS3ConfigKey::Endpoint),
-            // The user's programs share the profile, and may read through this node.
-            endpoint.filter(|endpoint| !own_endpoint.is_some_and(|own| leads_to(endpoint, own))),
-        ]);
-        let audiences = Audiences { upstream: endpoint.clone(), own_keys: own_keys.to_vec() };
-        Self { credentials: Arc::new(Credentials::new(files, region.clone(), audiences)), region, endpoint }
-    }
-}
-
-/// Whether a URL names a listener of this host, by one of its addresses or names.
-fn leads_to(url: &str, listener: SocketAddr) -> bool {
-    let Ok(url) = reqwest::Url::parse(url) else { return false };
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    // Only an address of this host can be bound.
-    let is_of_host = |ip: IpAddr| ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok();
-    let is_local = |ip: IpAddr| ip == listener.ip() || (listener.ip().is_unspecified() && is_of_host(ip));
-    let is_own_name = host == "localhost"
-        || host.as_bytes().eq_ignore_ascii_case(rustix::system::uname().nodename().to_bytes());
-    url.port_or_known_default() == Some(listener.port()) && host.parse().map_or(is_own_name, is_local)
-}
-
-/// The clients for one S3 bucket.
-#[derive(Debug, Clone)]
-struct S3Clients {
-    store: Arc<AmazonS3>,
-    /// `None` if only `store` supports the bucket's settings.
-    bucket: Option<Arc<Bucket>>,
+    open: Mutex<BoundedCache<String, Arc<Bucket>, MAX_CLIENTS>>,
 }
 
 impl ObjectStores {
@@ -110,161 +46,96 @@ impl ObjectStores {
         Self { own_endpoint: s3.listen, own_keys, ..self }
     }
 
-    /// Returns the store for a URL, and the path within it.
-    pub fn open(&self, url: &str) -> Result<(Arc<dyn ObjectStore>, Path), RemoteError> {
-        let url_error = |reason: String| RemoteError::unconfigured(url, &reason);
-        if let Some(folder) = url.strip_prefix("file://") {
-            if !folder.starts_with('/') {
-                return Err(url_error("expected file:/// followed by an absolute folder path".to_owned()));
-            }
-            let store = LocalFileSystem::new_with_prefix(PathBuf::from(folder));
-            let store =
-                store.map_err(|error| url_error(format!("the directory is not accessible ({error})")))?;
-            return Ok((Arc::new(store.with_fsync(true)), Path::default()));
-        }
-        let (store, path) = self.paged_store(url)?;
-        Ok((store, path))
-    }
-
-    fn paged_store(&self, url: &str) -> Result<(Arc<dyn PagedStore>, Path), RemoteError> {
-        let (store, key): (Arc<dyn PagedStore>, _) = match clouds::parse_url(url) {
-            Some((cloud, name, key)) => (self.cloud_store(url, cloud, name)?, key),
-            None => {
-                let (clients, key) = self.s3_clients(url)?;
-                (clients.store, key)
-            }
-        };
-        let path = Path::parse(key.trim_end_matches('/'));
-        Ok((store, path.map_err(|error| RemoteError::unconfigured(url, &error.to_string()))?))
-    }
-
-    /// Starts a listing of the objects under a prefix in the bucket of a URL.
-    pub fn list<'a>(&self, url: &'a str, prefix: &'a str) -> Result<Pages<'a>, RemoteError> {
-        let service = match self.bucket(url)?.0 {
-            Some(bucket) => Service::S3(bucket),
-            None => Service::Store(self.paged_store(url)?.0),
-        };
-        Ok(Pages::new(service, url, prefix))
-    }
-
-    /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use
-    /// [`ObjectStores::open`].
-    pub fn bucket<'a>(&self, url: &'a str) -> Result<(Option<Arc<Bucket>>, &'a str), RemoteError> {
-        if let Some((_, _, key)) = clouds::parse_url(url) {
-            return Ok((None, key));
-        }
-        let (clients, key) = self.s3_clients(url)?;
-        Ok((clients.bucket, key))
-    }
-
-    fn cloud_store(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn PagedStore>, RemoteError> {
-        let url_error = |reason: String| RemoteError::unconfigured(url, &reason);
-        if name.is_empty() {
-            return Err(url_error("missing bucket or container name".to_owned()));
-        }
-        let key = (cloud, name.to_owned());
-        if let Some(store) = self.clouds.lock().get(&key) {
-            return Ok(Arc::clone(store));
+    /// Returns the bucket and the key of a URL.
+    pub fn bucket<'a>(&self, url: &'a str) -> Result<(Arc<Bucket>, &'a str), RemoteError> {
+        let (bucket_url, key) = split_bucket(url).unwrap_or((url, ""));
+        if let Some(bucket) = self.open.lock().get(bucket_url) {
+            return Ok((Arc::clone(bucket), key));
         }
         install_tls_provider();
-        let created = cloud.open(name, client_options(), retry_config(), Connector(None));
-        let created = created
-            .map_err(|error| url_error(format!("{}; {}", error_chain(&error), cloud.credentials_hint())))?;
-        self.clouds.lock().insert(key, Arc::clone(&created));
-        Ok(created)
+        // The CA bundle must be loaded before the first request to any bucket.
+        let general = self.account.get_or_init(|| self.general_account());
+        // The entries were checked with the configuration.
+        let entries = BucketSettings::parse_all(&self.config.buckets).unwrap_or_default();
+        let settings = entries.into_iter().find(|settings| settings.url == bucket_url);
+        let settings = settings
+            .unwrap_or_else(|| BucketSettings { url: bucket_url.to_owned(), ..BucketSettings::default() });
+        let account = settings
+            .profile
+            .as_ref()
+            .map_or_else(|| general.clone(), |profile| self.account_of(profile, general));
+        let bucket = Arc::new(Bucket::open(&settings, account)?);
+        self.open.lock().insert(settings.url, Arc::clone(&bucket));
+        Ok((bucket, key))
     }
 
-    /// Returns the client for writing to the bucket of a URL.
-    pub fn store(&self, url: &str) -> Result<Arc<AmazonS3>, RemoteError> {
-        Ok(self.s3_clients(url)?.0.store)
-    }
-
-    /// Returns the location of a file with any URL scheme. The token applies only to HTTP.
+    /// Returns the location of a file on a web server or in a bucket. The token applies only to the former.
     pub fn locate(&self, url: &str, token: Option<String>) -> Result<Location, RemoteError> {
         if url.starts_with("http://") || url.starts_with("https://") {
             return Ok(Location::Http(HttpFile::new(url.to_owned(), token)));
         }
-        if url.starts_with("s3://")
-            && let (Some(bucket), key) = self.bucket(url)?
-        {
-            return Ok(Location::Http(bucket.file(key)?));
-        }
-        let (store, path) = self.open(url)?;
-        Ok(Location::Object { store, path, url: url.to_owned() })
+        let (bucket, key) = self.bucket(url)?;
+        let (key, version) = split_key(key);
+        let version =
+            version.map(|version| percent_encoding::percent_decode_str(version).decode_utf8_lossy());
+        let parameter = version.as_deref().map(|version| (bucket.service.version_parameter(), version));
+        bucket.target(key, parameter.as_slice()).map(Location::Http)
     }
 
-    fn s3_clients<'a>(&self, url: &'a str) -> Result<(S3Clients, &'a str), RemoteError> {
-        let url_error = |reason: String| RemoteError::unconfigured(url, &reason);
-        let rest = url
-            .strip_prefix("s3://")
-            .ok_or_else(|| url_error("expected the URL of a bucket or folder".to_owned()))?;
-        let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
-        if name.is_empty() {
-            return Err(url_error("expected s3://BUCKET/PREFIX".to_owned()));
-        }
-        if let Some(clients) = self.open.lock().get(name) {
-            return Ok((clients.clone(), key));
-        }
-        let account =
-            self.account.get_or_init(|| S3Account::new(&self.config, self.own_endpoint, &self.own_keys));
-        let settings = self.s3_builder(account, name);
-        let bucket = Bucket::new(&settings, name, Arc::clone(&account.credentials)).map(Arc::new);
-        let store = settings.with_http_connector(Connector(bucket.clone())).build();
-        let store = Arc::new(store.map_err(|error| url_error(error.to_string()))?);
-        let created = S3Clients { store, bucket };
-        self.open.lock().insert(name.to_owned(), created.clone());
-        Ok((created, key))
+    /// The user's programs share the profiles, and may read through this node.
+    fn unless_own(&self, endpoint: Option<String>) -> Option<String> {
+        endpoint.filter(|endpoint| !self.own_endpoint.is_some_and(|own| leads_to(endpoint, own)))
     }
 
-    fn s3_builder(&self, account: &S3Account, bucket: &str) -> AmazonS3Builder {
-        install_tls_provider();
-        let is_virtual_hosted = !self.config.path_style;
-        let builder = AmazonS3Builder::from_env()
-            .with_bucket_name(bucket)
-            .with_region(&account.region)
-            .with_credentials(Arc::<Credentials>::clone(&account.credentials))
-            .with_client_options(crate::ca_bundle::add_to_options(client_options()))
-            .with_retry(retry_config());
-        let Some(endpoint) = account.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'))
-        else {
-            return builder.with_virtual_hosted_style_request(is_virtual_hosted);
-        };
-        let hosted = virtual_hosted_endpoint(endpoint, bucket).filter(|_| is_virtual_hosted);
-        builder
-            .with_virtual_hosted_style_request(hosted.is_some())
-            .with_config(AmazonS3ConfigKey::S3Endpoint, hosted.as_deref().unwrap_or(endpoint))
+    /// Takes each setting from the configuration, else from the environment, else from the profile.
+    fn general_account(&self) -> S3Account {
+        let config = &self.config;
+        let environment = AmazonS3Builder::from_env();
+        let variable = |key| environment.get_config_value(&key);
+        let first =
+            |values: &[Option<String>]| values.iter().flatten().find(|value| !value.is_empty()).cloned();
+        let files = SharedFiles::of_this_process();
+        if let Some(path) = files.ca_bundle() {
+            crate::ca_bundle::load(&path);
+        }
+        let ServiceSettings { region, endpoint } = files.service_settings();
+        let region = first(&[Some(config.region.clone()), variable(AmazonS3ConfigKey::Region), region]);
+        let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
+        let endpoint = first(&[
+            Some(config.endpoint.clone()),
+            variable(AmazonS3ConfigKey::S3Endpoint),
+            variable(AmazonS3ConfigKey::Endpoint),
+            self.unless_own(endpoint),
+        ]);
+        let audiences = Audiences { upstream: endpoint.clone(), own_keys: self.own_keys.clone() };
+        let credentials = Arc::new(Credentials::new(files, region.clone(), audiences));
+        S3Account { credentials, region, endpoint, path_style: config.path_style }
+    }
+
+    /// Takes the credentials only from a profile, and prefers its region and endpoint.
+    fn account_of(&self, profile: &str, general: &S3Account) -> S3Account {
+        let files = SharedFiles::of_this_process().only(profile);
+        let ServiceSettings { region, endpoint } = files.service_settings();
+        let region = region.unwrap_or_else(|| general.region.clone());
+        S3Account {
+            credentials: Arc::new(Credentials::new(files, region.clone(), Audiences::default())),
+            region,
+            endpoint: self.unless_own(endpoint).or_else(|| general.endpoint.clone()),
+            path_style: general.path_style,
+        }
     }
 }
 
-fn client_options() -> ClientOptions {
-    // HTTP/2 would put all ranges on one connection.
-    ClientOptions::new()
-        .with_http1_only()
-        .with_connect_timeout(CONNECT_TIMEOUT)
-        .with_timeout(REQUEST_TIMEOUT)
-        .with_allow_http(true)
-        .with_no_system_certificates(crate::trust_store::is_empty())
-}
-
-/// Returns the limits for writes and for requests for tokens. Reads follow `retry.rs`.
-fn retry_config() -> RetryConfig {
-    RetryConfig {
-        backoff: BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() },
-        max_retries: 4,
-        retry_timeout: Duration::from_secs(20),
-    }
-}
-
-/// Returns the virtual-hosted form of an endpoint, or `None` if its host is an IP address, which requires
-/// path style.
-fn virtual_hosted_endpoint(endpoint: &str, bucket: &str) -> Option<String> {
-    let (scheme, rest) = endpoint.split_once("://")?;
-    let host = rest.split('/').next().unwrap_or_default();
-    let is_address =
-        host.parse::<SocketAddr>().is_ok() || host.parse::<Ipv4Addr>().is_ok() || host.starts_with('[');
-    let has_bucket_prefix = host.strip_prefix(bucket).is_some_and(|rest| rest.starts_with('.'));
-    (!is_address)
-        .then(|| if has_bucket_prefix { endpoint.to_owned() } else { format!("{scheme}://{bucket}.{rest}") })
+/// Whether a URL names a listener of this host, by one of its addresses or names.
+fn leads_to(url: &str, listener: SocketAddr) -> bool {
+    let Ok(url) = reqwest::Url::parse(url) else { return false };
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    // Only an address of this host can be bound.
+    let is_of_host = |ip: IpAddr| ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok();
+    let is_local = |ip: IpAddr| ip == listener.ip() || (listener.ip().is_unspecified() && is_of_host(ip));
+    let is_own_name = host == "localhost"
+        || host.as_bytes().eq_ignore_ascii_case(rustix::system::uname().nodename().to_bytes());
+    url.port_or_known_default() == Some(listener.port()) && host.parse().map_or(is_own_name, is_local)
 }
 
 #[cfg(test)]
@@ -277,7 +148,7 @@ mod tests {
             let config =
                 velo_config::Origin { endpoint: endpoint.to_owned(), path_style, ..Default::default() };
             let (bucket, _) = ObjectStores::new(config).bucket("s3://models/x").expect("a valid bucket URL");
-            let file = bucket.expect("a bucket").file("a b").expect("a key");
+            let file = bucket.file("a b").expect("a key");
             file.address.clone()
         };
         assert_eq!(address("http://s3.example:9000", true), "http://s3.example:9000/models/a%20b");

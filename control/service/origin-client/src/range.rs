@@ -77,7 +77,7 @@ impl Ranges {
             ranges: Arc::clone(self),
             rest: range,
             request: None,
-            retries: RetryBudget::new(self.read_bytes.load(Ordering::Relaxed) > 0),
+
             replacements: if is_throttled { MAX_REPLACEMENTS } else { 0 },
         };
         let next = |mut read: RangeRead| async move { Ok(read.next().await?.map(|chunk| (chunk, read))) };
@@ -99,12 +99,13 @@ struct RangeRead {
     rest: Range<u64>,
     /// The unfinished request, and the time at which the caller got its last chunk.
     request: Option<(Request, Instant)>,
-    retries: RetryBudget,
     replacements: u32,
 }
 
 impl RangeRead {
     async fn next(&mut self) -> Result<Option<Bytes>, RemoteError> {
+        // The budget starts with each call, because the caller may have waited for its disk.
+        let mut retries = RetryBudget::new(self.ranges.read_bytes.load(Ordering::Relaxed) > 0);
         while !self.rest.is_empty() {
             let Ranges { remote, link, .. } = &*self.ranges;
             let mut request = match self.request.take() {
@@ -113,7 +114,7 @@ impl RangeRead {
                     request
                 }
                 None => Request {
-                    connection: link.connect(remote.limit.max_connections()).await,
+                    connection: retries.excluding(link.connect(remote.limit.max_connections())).await,
                     bytes: self.rest.end - self.rest.start,
                     body: None,
                     check_at: Instant::now() + SLOW_CHECK_INTERVAL,
@@ -134,7 +135,6 @@ impl RangeRead {
                     // A server may send more than the range, even endlessly.
                     chunk.truncate(usize::try_from(self.rest.end - self.rest.start).unwrap_or(usize::MAX));
                     self.rest.start += chunk.len() as u64;
-                    self.retries = RetryBudget::new(true);
                     if self.rest.is_empty() {
                         connection.record_complete(*bytes);
                     } else {
@@ -145,7 +145,7 @@ impl RangeRead {
                 Err(error) => {
                     connection.record_error(&error);
                     drop(request);
-                    self.retries.wait(error).await?;
+                    retries.wait(error).await?;
                 }
             }
         }

@@ -9,16 +9,17 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::{GetOptions, GetRange};
 use velo_runtime::boxed;
 
+use super::causes::folder_error;
 use super::http::ResponseBody;
 use super::retry::RetryBudget;
 use super::{
     Chunks, Digest, FIRST_BYTE_TIMEOUT, Location, Remote, RemoteError, STALL_TIMEOUT, Validator,
-    VersionCheck, from_store_error, with_retries,
+    VersionCheck, with_retries,
 };
 
 impl Remote {
     /// Downloads the file. Transient failures are retried, and an unexpected version is an error. The stream ends
-    /// with an error if S3 has another checksum. `read_bytes` counts all received bytes, including repeated ones.
+    /// with an error if the service has another checksum. `read_bytes` counts all received bytes, including repeated ones.
     pub fn read(&self, expected: VersionCheck, read_bytes: Arc<AtomicU64>) -> Chunks {
         let download = PlainDownload {
             remote: self.clone(),
@@ -28,7 +29,6 @@ impl Remote {
             delivered_bytes: 0,
             hash: blake3::Hasher::new(),
             unconfirmed_length: None,
-            retries: RetryBudget::new(false),
         };
         let chunks = futures_util::stream::try_unfold(download, |mut download| async move {
             Ok(download.next().await?.map(|chunk| (chunk, download)))
@@ -46,12 +46,11 @@ impl Remote {
         read_bytes: &AtomicU64,
     ) -> Result<Vec<u8>, RemoteError> {
         let link = self.limit.link(self.url());
-        let attempt = || async {
-            let connection = link.connect(self.limit.max_connections()).await;
+        let attempt = |connection: super::link::Connection| async move {
             let mut chunks =
                 self.open(None, expected).await.inspect_err(|error| connection.record_error(error))?.chunks;
             connection.record_response();
-            let mut content = Vec::with_capacity(max_bytes as usize);
+            let mut content = Vec::with_capacity(max_bytes.min(velo_object::PACKED_FILE_BYTES) as usize);
             while content.len() as u64 <= max_bytes
                 && let Some(chunk) = self.next_chunk(&mut chunks, read_bytes).await?
             {
@@ -60,25 +59,34 @@ impl Remote {
             }
             Ok(content)
         };
-        with_retries(attempt).await
+        let mut retries = RetryBudget::new(false);
+        loop {
+            match attempt(retries.excluding(link.connect(self.limit.max_connections())).await).await {
+                Err(error) => retries.wait(error).await?,
+                content => return content,
+            }
+        }
     }
 
-    /// Returns the checksum that S3 has for a version of the whole file. A failure means no checksum: the
+    /// Returns the checksum that the service has for a version of the whole file. A refusal means no checksum: the
     /// service may not know the request, or only other nodes may have access.
     #[boxed]
-    pub async fn checksum(&self, expected: &VersionCheck) -> Digest {
+    pub async fn checksum(&self, expected: &VersionCheck) -> Result<Digest, RemoteError> {
         let file = match &self.location {
             Location::Http(file) if file.may_have_checksum(expected) => file,
-            _ => return Digest::none(),
+            _ => return Ok(Digest::none()),
         };
         let request = || async {
             self.limit.acquire_request(self.url()).await;
             file.checksum(expected).await
         };
-        with_retries(request).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot get the checksum of an object");
-            Digest::none()
-        })
+        match with_retries(request).await {
+            Err(error) if error.failure_code() != velo_object::FailureCode::Unavailable => {
+                tracing::debug!(%error, "cannot get the checksum of an object");
+                Ok(Digest::none())
+            }
+            result => result,
+        }
     }
 
     /// Returns the next chunk, within the rate limit.
@@ -112,7 +120,7 @@ impl Remote {
     ) -> Result<ResponseBody, RemoteError> {
         let (store, path, url) = match &self.location {
             Location::Http(file) => return file.open(range, expected).await,
-            Location::Object { store, path, url } => (store, path, url.clone()),
+            Location::Folder { store, path, url } => (store, path, url.clone()),
         };
         let validator =
             if let VersionCheck::Validator(validator) = expected { Some(validator) } else { None };
@@ -121,13 +129,13 @@ impl Remote {
             if_match: validator.and_then(|validator| validator.strong_etag().map(str::to_owned)),
             ..GetOptions::default()
         };
-        let object = store.get_opts(path, options).await.map_err(|error| from_store_error(&url, &error))?;
+        let object = store.get_opts(path, options).await.map_err(|error| folder_error(&url, &error))?;
         let actual =
             Validator { etag: object.meta.e_tag.clone(), modified: None, size_bytes: Some(object.meta.size) };
         if validator.is_some_and(|validator| !validator.matches(&actual)) {
             return Err(RemoteError::Changed(url));
         }
-        let chunks = object.into_stream().map_err(move |error| from_store_error(&url, &error)).boxed();
+        let chunks = object.into_stream().map_err(move |error| folder_error(&url, &error)).boxed();
         Ok(ResponseBody { chunks, has_framing: true })
     }
 }
@@ -144,17 +152,16 @@ struct PlainDownload {
     hash: blake3::Hasher,
     /// The length of an earlier response that may have been truncated.
     unconfirmed_length: Option<u64>,
-    retries: RetryBudget,
 }
 
 impl PlainDownload {
     async fn next(&mut self) -> Result<Option<Bytes>, RemoteError> {
+        let mut retries = RetryBudget::new(self.delivered_bytes > 0);
         loop {
             match self.read_or_restart().await {
                 Ok(Some(chunk)) => {
                     self.hash.update(&chunk);
                     self.delivered_bytes += chunk.len() as u64;
-                    self.retries = RetryBudget::new(true);
                     return Ok(Some(chunk));
                 }
                 Ok(None) => {
@@ -169,7 +176,7 @@ impl PlainDownload {
                 }
                 Err(error) => {
                     self.body = None;
-                    self.retries.wait(error).await?;
+                    retries.wait(error).await?;
                 }
             }
         }

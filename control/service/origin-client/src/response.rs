@@ -11,8 +11,8 @@ use reqwest::StatusCode;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
 use velo_object::{Failure, FailureCode};
 
-use super::clouds;
 use super::retry::parse_retry_after;
+use super::service::Service;
 use super::xml::ErrorDocument;
 use super::{RemoteError, STALL_TIMEOUT};
 
@@ -86,7 +86,10 @@ impl ErrorResponse {
         match self.status {
             StatusCode::NOT_IMPLEMENTED | StatusCode::HTTP_VERSION_NOT_SUPPORTED => false,
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => true,
-            StatusCode::BAD_REQUEST => self.code() == Some("RequestTimeout"),
+            // The others mean that a body was altered on its way.
+            StatusCode::BAD_REQUEST => {
+                matches!(self.code(), Some("RequestTimeout" | "BadDigest" | "Md5Mismatch"))
+            }
             status => status.is_server_error(),
         }
     }
@@ -142,14 +145,13 @@ impl ErrorResponse {
     }
 
     fn remedy_for_denial(&self, url: &str) -> &'static str {
-        if let Some((cloud, ..)) = clouds::parse_url(url) {
-            return cloud.credentials_hint();
+        if let Some(service) =
+            Service::of(url).filter(|service| *service != Service::S3 || self.rejects_credentials())
+        {
+            return service.credentials_hint();
         }
         match (url.starts_with("s3://"), self.rejects_credentials()) {
-            (true, true) => {
-                "renew the node's credentials: in its AWS profile, or in its environment with a restart"
-            }
-            (true, false) => {
+            (true, _) => {
                 "check the name, and the rights of the credentials in the node's environment or AWS profile"
             }
             (false, true) => "get a new signed URL",

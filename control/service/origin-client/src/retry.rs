@@ -1,18 +1,17 @@
 //! Retries busy servers (408, 429, 5xx) and broken connections with backoff, honours `Retry-After`, and
 //! records the reason for the user.
 //!
-//! Two callers have shorter limits: uploads to the origin (`objects.rs`), and requests of a client at the hub
-//! endpoint (`hub/server/`).
+//! A server that has just answered any request of this node has an outage when a connection fails. Another one may not
+//! exist, so it gets only a few seconds. Requests of a client at the hub endpoint (`hub/server/`) have shorter limits.
 
-use std::collections::HashMap;
-use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_pacing::Backoff;
 
 use super::RemoteError;
+use super::servers::{self, record_delay};
+use super::service::Service;
 
 /// Retry period for 429 and 503. Rate limits have windows of several minutes.
 const BUSY_RETRY_PERIOD: Duration = Duration::from_secs(600);
@@ -30,6 +29,8 @@ pub(super) struct RetryBudget {
     started_at: Instant,
     backoff: Backoff,
     has_received_data: bool,
+    /// Whether the request is the first of a download from a web server, whose caller may have a stored response.
+    is_first: bool,
 }
 
 impl RetryBudget {
@@ -39,6 +40,7 @@ impl RetryBudget {
             started_at: Instant::now(),
             backoff: Backoff::new(BACKOFF_RANGE[0], BACKOFF_RANGE[1]),
             has_received_data,
+            is_first: false,
         }
     }
 
@@ -47,14 +49,41 @@ impl RetryBudget {
         let Some(delay) = self.next_delay(&error, random()) else { return Err(error) };
         self.backoff.next_delay();
         tracing::debug!(%error, ?delay, "retrying a request");
-        if let RemoteError::Busy { url, reason, .. }
-        | RemoteError::Connection { url, reason }
-        | RemoteError::NoRoute { url, reason } = &error
-        {
+        if let Some((url, reason)) = error.parts() {
             record_delay(url, reason, delay);
+        }
+        // A web server may limit only one of its callers.
+        if let RemoteError::Busy { url, retry_after: Some(pause), .. } = &error
+            && Service::of(url).is_some()
+        {
+            servers::update(url, |state| {
+                state.paused_until = state.paused_until.max(Some(Instant::now() + *pause))
+            });
         }
         tokio::time::sleep(delay).await;
         Ok(())
+    }
+
+    /// Waits for something on this node, such as a free connection. That time is not the server's.
+    pub(super) async fn excluding<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let started = Instant::now();
+        let result = work.await;
+        self.started_at += started.elapsed();
+        result
+    }
+
+    /// Returns the retry period for a broken connection. All requests in one outage give up together.
+    fn connection_period(&self, error: &RemoteError) -> Duration {
+        let url = match error {
+            _ if self.has_received_data => return ERROR_RETRY_PERIOD,
+            RemoteError::Stalled(url) => Some(url.as_str()),
+            error => error.parts().map(|(url, _)| url),
+        };
+        let url = url.filter(|url| !self.is_first || Service::of(url).is_some());
+        let end = url
+            .and_then(|url| servers::state(url).answered_at)
+            .map_or(self.started_at, |time| time + ERROR_RETRY_PERIOD);
+        end.saturating_duration_since(self.started_at).clamp(CONNECT_RETRY_PERIOD, ERROR_RETRY_PERIOD)
     }
 
     /// Returns the next delay. `random`, from 0 to 1, adds jitter so that clients do not retry together.
@@ -64,10 +93,7 @@ impl RetryBudget {
                 (BUSY_RETRY_PERIOD, after.unwrap_or_default())
             }
             RemoteError::Busy { retry_after: after, .. } => (ERROR_RETRY_PERIOD, after.unwrap_or_default()),
-            error if error.is_transient() => (
-                if self.has_received_data { ERROR_RETRY_PERIOD } else { CONNECT_RETRY_PERIOD },
-                Duration::ZERO,
-            ),
+            error if error.is_transient() => (self.connection_period(error), Duration::ZERO),
             _ => return None,
         };
         let backoff = self.backoff.peek();
@@ -89,7 +115,7 @@ pub async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<T, RemoteErro
 where
     F: Future<Output = Result<T, RemoteError>>,
 {
-    let mut retries = RetryBudget::new(false);
+    let mut retries = RetryBudget { is_first: true, ..RetryBudget::new(false) };
     loop {
         match attempt().await {
             Err(error) => retries.wait(error).await?,
@@ -108,32 +134,10 @@ pub(super) fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration>
     Some(httpdate::parse_http_date(text).ok()?.duration_since(now).unwrap_or_default())
 }
 
-/// The end and reason of the current retry delay for each server, including delays that other nodes report.
-static RETRY_DELAYS: LazyLock<Mutex<HashMap<String, (Instant, String)>>> = LazyLock::new(Mutex::default);
-
-/// The server of a URL, such as `https://host:8443` or `s3://bucket`.
-pub fn server(url: &str) -> String {
-    super::redact_url(url).split('/').take(3).collect::<Vec<_>>().join("/")
-}
-
-/// Records a retry delay for the server of a URL.
-pub fn record_delay(url: &str, reason: &str, delay: Duration) {
-    let now = Instant::now();
-    let mut delays = RETRY_DELAYS.lock();
-    delays.retain(|_, (until, _)| *until > now);
-    delays.insert(server(url), (now + delay, super::redact_urls_in(reason)));
-}
-
-/// Returns the reason and the remaining time of a server's retry delay.
-pub fn current_delay(server: &str) -> Option<(String, Duration)> {
-    let (until, reason) = RETRY_DELAYS.lock().get(server).cloned()?;
-    let remaining = until.saturating_duration_since(Instant::now());
-    (!remaining.is_zero()).then_some((reason, remaining))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{current_delay, server};
 
     fn busy(status: u16, after: Option<u64>) -> RemoteError {
         let after = after.map(Duration::from_secs);
@@ -187,6 +191,19 @@ mod tests {
             // The backoff grows to at least 7.5 s.
             assert!(tries < 100, "{tries} times");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_share_an_outage_but_not_the_time_that_they_wait_here() {
+        let url = "gs://outage/a";
+        let error = RemoteError::Connection { url: url.to_owned(), reason: "reset".to_owned() };
+        let mut queued = RetryBudget::new(true);
+        servers::update(url, |state| state.answered_at = Some(Instant::now()));
+        for expected_s in [40, 20, 3, 3] {
+            queued.excluding(tokio::time::sleep(Duration::from_secs(20))).await;
+            assert_eq!(RetryBudget::new(false).connection_period(&error).as_secs(), expected_s);
+        }
+        assert!(queued.next_delay(&error, 0.0).is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,9 +1,11 @@
 //! HTTP validators, which ensure that all responses for one file belong to the same version. A strong ETag
 //! identifies a version. Without one, the date, the size and a weak ETag do so together.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use reqwest::header::{
-    CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE,
-    LAST_MODIFIED,
+    CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_MATCH,
+    IF_UNMODIFIED_SINCE, LAST_MODIFIED,
 };
 
 /// The metadata that distinguishes one version of a file from the next.
@@ -28,16 +30,36 @@ pub enum VersionCheck {
     Unavailable,
 }
 
+/// Returns the values of a header in which Google describes the stored object, unless the body was unpacked or packed.
+fn of_stored<'a>(headers: &'a HeaderMap, name: &'static str) -> impl Iterator<Item = &'a str> {
+    let encoding = |name: &str| headers.get(name).filter(|value| *value != "identity");
+    let is_as_stored = encoding("x-goog-stored-content-encoding") == encoding(CONTENT_ENCODING.as_str());
+    let values = headers.get_all(name).into_iter().filter(move |_| is_as_stored);
+    values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(',')).map(str::trim)
+}
+
+/// Returns Google's checksum with a label such as `md5=`.
+pub(super) fn google_hash(headers: &HeaderMap, label: &str) -> Option<Vec<u8>> {
+    BASE64_STANDARD
+        .decode(of_stored(headers, "x-goog-hash").find_map(|value| value.strip_prefix(label))?)
+        .ok()
+}
+
 impl Validator {
     /// Reads response headers. For a range, the size comes from `Content-Range`.
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
         let size_bytes = match text(CONTENT_RANGE) {
             Some(range) => range.rsplit('/').next().and_then(|size| size.parse().ok()),
-            None => text(CONTENT_LENGTH).and_then(|size| size.parse().ok()),
+            None => text(CONTENT_LENGTH)
+                .or_else(|| of_stored(headers, "x-goog-stored-content-length").next())
+                .and_then(|size| size.parse().ok()),
         };
         let non_empty = |name| text(name).filter(|value| !value.is_empty()).map(str::to_owned);
-        Self { etag: non_empty(ETAG), modified: non_empty(LAST_MODIFIED), size_bytes }
+        // Google can omit the ETag of an object with gzip. It is the MD5 in listings.
+        let etag =
+            non_empty(ETAG).or_else(|| Some(format!("\"{}\"", hex::encode(google_hash(headers, "md5=")?))));
+        Self { etag, modified: non_empty(LAST_MODIFIED), size_bytes }
     }
 
     /// Returns the ETag if it is strong, and so identifies the version by itself.

@@ -234,6 +234,11 @@ impl Repositories {
             Arc::new(Mirrors::new(&settings, Arc::clone(&cluster), records, Arc::clone(&takeovers)));
         Self {
             checkouts: Arc::new(Checkouts::new(velod.clone(), Arc::clone(&mirrors), temporary_dir)),
+            backups: super::backup::Backups {
+                cluster: Arc::clone(&cluster),
+                objects: Arc::clone(&follower.objects),
+                primary: Arc::clone(&primary),
+            },
             history: History {
                 cluster: Arc::clone(&cluster),
                 heads: Arc::clone(&heads),

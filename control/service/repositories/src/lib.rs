@@ -29,6 +29,7 @@
 //! | `Transactions` | calls from the hooks |
 //! | `Elections`, `Takeovers`, `Failover` | changes of the primary |
 //! | `History`, `Purges` | earlier states |
+//! | `Backups` | the blobs of a backup, and its restore |
 //! | `Mirrors` | repositories that follow a forge |
 //! | `Succession` | the handover of a node that leaves |
 //! | `Checkouts` | commits as trees |
@@ -41,6 +42,7 @@
 mod acknowledgement;
 mod archive;
 mod assembly;
+mod backup;
 mod checkout;
 mod client;
 mod election;
@@ -90,6 +92,7 @@ use velo_object::NodeId;
 use velo_peers::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 use velo_runtime::boxed;
 
+pub use backup::Backups;
 pub use error::RepositoryError;
 pub use heads::SyncPeer;
 pub use succession::Succession;
@@ -127,6 +130,8 @@ pub struct Repositories {
     pub checkouts: Arc<Checkouts>,
     /// The handover of a node that leaves.
     pub succession: Succession,
+    /// The backup in the origin.
+    pub backups: Backups,
     /// Earlier updates.
     pub history: History,
     /// The erasure of earlier states.

@@ -59,6 +59,19 @@ impl Objects {
             .await?;
         let snapshot = self.store.read_snapshot(name, snapshot_blob.blob).await?;
         self.store.fetch_content(name, "the packs", snapshot.content(), from).await?;
+        let snapshot = self.install(repository, snapshot).await?;
+        let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
+        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::info!(repository = %name, refs = snapshot.refs.len(), bytes, ms, "created a replica");
+        Ok(snapshot)
+    }
+
+    /// Installs a snapshot whose content is in the store.
+    pub(super) async fn install(
+        &self,
+        repository: &LocalRepository,
+        snapshot: Snapshot,
+    ) -> Result<Arc<Snapshot>, RepositoryError> {
         let mut sources = Vec::new();
         for content in snapshot.content() {
             let (file, offset_bytes) = self.store.open_blob(content.blob).await?;
@@ -82,9 +95,6 @@ impl Objects {
         if is_new && check {
             self.integrity.record(repository, None).await?;
         }
-        let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
-        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::info!(repository = %name, refs = snapshot.refs.len(), bytes, ms, "created a replica");
         Ok(snapshot)
     }
 

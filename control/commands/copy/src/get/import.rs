@@ -29,6 +29,19 @@ pub struct Imported {
     pub id: ObjectId,
     /// The files that could not be read.
     pub left_out: Vec<SkippedFile>,
+    is_stale: bool,
+}
+
+impl Imported {
+    /// Fails if files are to be deleted because an earlier listing lacks them.
+    pub fn checked_for(self, delete: bool) -> anyhow::Result<Self> {
+        if delete && self.is_stale {
+            return Err(Failure::unreachable(
+                "--delete needs a fresh listing, and the bucket is down: try again later, or without --delete",
+            ));
+        }
+        Ok(self)
+    }
 }
 
 /// Runs `attempt` with the user's endpoint and token for an `hf://` URL, or the login for an `oci://` URL.
@@ -95,6 +108,7 @@ pub fn import_into(
             import: 0,
             id: super::commit::check_out(node, commit, filter, interrupt)?,
             left_out: Vec::new(),
+            is_stale: false,
         });
     }
     let control = node.control()?;
@@ -139,11 +153,17 @@ fn run_import(
             });
         }
         if let Some(id) = view.id {
+            view.stale.iter().for_each(|warning| node.output.warn(warning));
             view.notes.iter().for_each(|note| node.output.note(note));
             let id = id.parse().with_context(|| {
                 format!("velo-control returned the invalid id `{id}` for {}", velo_api::redact_url(url))
             })?;
-            return Ok(Imported { import: view.import, id, left_out: view.left_out });
+            return Ok(Imported {
+                import: view.import,
+                id,
+                left_out: view.left_out,
+                is_stale: view.stale.is_some(),
+            });
         }
         if let (Some(plan), Some(downloads)) = (&view.plan, &mut downloads) {
             let placement = downloads.place(node, plan, interrupt, progress);

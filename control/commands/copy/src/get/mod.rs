@@ -227,7 +227,8 @@ impl<'a> Get<'a> {
                 downloads,
                 limits.interrupt,
                 self.progress,
-            )?;
+            )?
+            .checked_for(request.delete)?;
             result = local::Local::new(&mut self, &mut velod, request).run(imported.id, dest);
         }
         // velod has only descriptors, so its message lacks the path.

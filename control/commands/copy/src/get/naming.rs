@@ -42,6 +42,7 @@ pub fn in_folder(dest: &Path, source: &str, id: ObjectId) -> anyhow::Result<Path
 /// Derives a file name from the last component of a URL, or of a name without its tag. An id has none.
 pub fn source_file_name(source: &str) -> Option<&str> {
     let name = if is_url(source) {
+        let source = velo_api::split_version(source).map_or(source, |(object, _)| object);
         let (scheme, path) = source.split_once("://")?;
         // In other schemes, `?` and `#` are ordinary characters.
         let path = if scheme.starts_with("http") { path.split(['?', '#']).next()? } else { path };

@@ -75,8 +75,9 @@ impl Listed {
                 if let Some(files) = control.send(routes::ListImportFiles::request(number))? {
                     let index = |(index, file)| Some((version(file)?, index));
                     let Some(indexes) = files.iter().enumerate().map(index).collect() else { break };
-                    let left_out =
-                        control.send(routes::GetImport::request(number, &WaitQuery::default()))?.left_out;
+                    let velo_api::ImportView { left_out, stale, .. } =
+                        control.send(routes::GetImport::request(number, &WaitQuery::default()))?;
+                    stale.iter().for_each(|warning| node.output.warn(warning));
                     return Ok(Some(Self { control: control.clone(), number, files, left_out, indexes }));
                 }
                 view = control.send(routes::GetImport::request(number, &POLL))?;

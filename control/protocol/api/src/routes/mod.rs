@@ -8,6 +8,7 @@
 mod define;
 
 mod administration;
+mod backup;
 mod content;
 mod description;
 mod imports;
@@ -21,6 +22,7 @@ mod space;
 mod transfers;
 
 pub use administration::*;
+pub use backup::*;
 pub use content::*;
 pub use description::{Description, Effect, Group, MAX_BODY_BYTES, Need, Route};
 pub use imports::*;
@@ -34,10 +36,11 @@ pub use space::*;
 pub use transfers::*;
 
 /// All routes, by subject.
-pub static GROUPS: [Group; 12] = [
+pub static GROUPS: [Group; 13] = [
     NODE,
     NAMES,
     POLICIES,
+    BACKUP,
     CONTENT,
     TRANSFERS,
     LOCAL_JOBS,

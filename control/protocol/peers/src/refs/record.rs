@@ -95,6 +95,20 @@ pub struct RefRecord {
     pub values: Vec<Value>,
 }
 
+impl RefRecord {
+    /// Returns the first record of a name that continues the versions of another cluster. They are ordered from the newest.
+    pub fn restored(
+        cluster: [u8; 32],
+        name: RefName,
+        mut values: Vec<Value>,
+        now_ms: u64,
+        branch: Branch,
+    ) -> Self {
+        values.truncate(HISTORY);
+        Self { cluster, name, epoch: now_ms, created_ms: branch.to_created_ms(), values }
+    }
+}
+
 impl Statement for RefRecord {
     const DOMAIN: &'static str = "velo/ref/1";
 }

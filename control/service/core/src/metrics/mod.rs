@@ -170,6 +170,10 @@ pub struct Metrics {
     pub replication_deficit: IntGauge,
     /// Names whose current content no reachable node can supply, according to the last census.
     pub names_without_copy: IntGauge,
+    /// Names of this node whose backup is behind or damaged.
+    pub backup_names_behind: IntGauge,
+    /// The longest time for which one of them has been so.
+    pub backup_lag_seconds: IntGauge,
     /// Names whose current content has fewer copies than a policy requires, according to the last census.
     pub names_under_replicated: IntGauge,
     /// Followed names whose current version this node lacks.
@@ -375,6 +379,14 @@ impl Metrics {
             replication_deficit: gauge(
                 "replication_deficit",
                 "Objects managed by this node that have fewer copies than their policy requires",
+            ),
+            backup_names_behind: gauge(
+                "backup_names_behind",
+                "Names that this node backs up, and whose backup is behind or damaged",
+            ),
+            backup_lag_seconds: gauge(
+                "backup_lag_seconds",
+                "Longest time for which the backup of such a name has been behind or damaged",
             ),
             names_without_copy: gauge(
                 "names_without_copy",

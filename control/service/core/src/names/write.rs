@@ -5,7 +5,10 @@ use std::sync::Arc;
 use velo_object::{Failure, NodeId};
 use velo_paxos::{Host as _, Write, WriteError};
 use velo_peers::messages::{PeerRequest, PeerResponse};
-use velo_peers::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, has_single_writer};
+use velo_peers::refs::{
+    Branch, Change, CheckedRef, REPOSITORIES, RefError, RefName, RefRecord, RefState, Refs, Step, Value,
+    has_single_writer,
+};
 use velo_peers::signed::{Signed, Signer};
 use velo_runtime::{boxed, now_ms};
 
@@ -51,6 +54,27 @@ impl Names {
     #[boxed]
     pub async fn decide_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
         self.write_or_forward(Write { change, needs_quorum: true, last_version: None }).await
+    }
+
+    /// Creates a name with the versions of a backup, the newest first. It begins a branch of its own, like a write without
+    /// a quorum, so a concurrent creation becomes a conflict.
+    #[boxed]
+    pub async fn restore_ref(
+        self: &Arc<Self>,
+        name: &RefName,
+        values: Vec<Value>,
+    ) -> Result<(), ChangeError> {
+        drop(self.change_gate.read().await);
+        let _guard = self.name_locks.lock(name.as_str()).await;
+        let branch = Branch::without_quorum(getrandom::u64().unwrap_or_else(|_| now_ms()));
+        let record = RefRecord::restored(self.cluster.id, name.clone(), values, now_ms(), branch);
+        let signed = self.cluster.identity.load().signer.sign(&record);
+        let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
+        record.check_numbers(now_ms()).map_err(ChangeError::Record)?;
+        self.refs().check_change(&Change { name: name.clone(), id: record.id(), expect: Some(0) })?;
+        self.learn(vec![record.clone().into()]).await?;
+        self.broadcast(record.into()).await;
+        Ok(())
     }
 
     async fn write_or_forward(self: &Arc<Self>, write: Write) -> Result<RefState, ChangeError> {

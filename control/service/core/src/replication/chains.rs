@@ -29,7 +29,8 @@ impl Replication {
         published(&self.names.refs(), prefix).filter(|link| !link.is_companion()).collect()
     }
 
-    pub(crate) fn links_to(&self, target: BlobId) -> Vec<Link> {
+    /// Returns the published deltas on chains to an image.
+    pub fn links_to(&self, target: BlobId) -> Vec<Link> {
         leading_to(target, |prefix| self.links(prefix))
     }
 
@@ -61,8 +62,9 @@ impl Replication {
         self.velod.recorded_chain(id.blob).await
     }
 
-    /// Gives permanent names to the links that have none. [`Self::publish_loop`] retries after failures.
-    pub(super) async fn publish_links(&self, links: Vec<Link>) {
+    /// Gives permanent names to the links that have none. A loop retries those of pinned versions.
+    #[velo_runtime::boxed]
+    pub async fn publish_links(&self, links: Vec<Link>) {
         for link in links {
             let Some(link) = link.to_publish(&self.links(&target_prefix(link.target))) else { continue };
             let name = link.name().parse().expect("the name of a delta is valid");

@@ -98,6 +98,10 @@ impl Counter {
         for id in origin.complete_copies(&self.replication.velod, ids).await {
             counts.entry(id).and_modify(|count| count.in_origin = true);
         }
+        // A backup has an image as its chain.
+        for (id, count) in counts.iter_mut().filter(|(id, count)| !count.in_origin && !is_enough(id, count)) {
+            count.in_origin = origin.chain(id.blob, &self.replication.links_to(id.blob)).await.is_some();
+        }
     }
 
     async fn count_batch(

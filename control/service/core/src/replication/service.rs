@@ -167,7 +167,9 @@ impl Replication {
         Ok(())
     }
 
-    async fn fetch_root(
+    /// Fetches exactly this id, and not its chain, while `is_needed` returns true.
+    #[boxed]
+    pub async fn fetch_root(
         &self,
         id: ObjectId,
         priority: Priority,

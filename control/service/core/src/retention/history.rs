@@ -15,6 +15,7 @@ use velo_runtime::boxed;
 use velo_socket::Claim;
 
 use super::ages::{Ages, Event};
+use crate::backup::Backup;
 use crate::cluster::Cluster;
 use crate::names::{Names, ReplacedVersions};
 use crate::sync::confirm::{Unconfirmed, confirm, confirm_time};
@@ -47,6 +48,7 @@ pub struct History {
     writing: tokio::sync::Mutex<()>,
     /// The rule of each name or prefix.
     pub rules: ReplicatedTable<Rule>,
+    pub(crate) backup: Arc<Backup>,
 }
 
 impl History {
@@ -60,6 +62,7 @@ impl History {
         Ok(Self {
             names: Arc::clone(names),
             ages: Ages::open(velod.clone()).await?,
+            backup: Backup::open(Arc::clone(&cluster)).await?,
             rules: ReplicatedTable::open(Arc::clone(&cluster)).await?,
             cluster,
             velod,
@@ -191,7 +194,7 @@ impl History {
         found
     }
 
-    /// Returns the versions of a name that any reachable member knows, the newest first. The members are asked only if
+    /// Returns the versions of a name that a reachable member or the backup has, the newest first. Those are asked only if
     /// this node lacks the `wanted` version, or with `None` any version.
     #[boxed]
     pub async fn versions(&self, name: &RefName, wanted: Option<u64>) -> Result<Vec<Value>, VelodError> {
@@ -218,6 +221,14 @@ impl History {
                         .filter(|value| value.version < oldest)
                         .map(|value| (value.version, value)),
                 );
+            }
+        }
+        if let Some(backup) =
+            self.backup.service().filter(|_| wanted.is_none_or(|wanted| !all.contains_key(&wanted)))
+        {
+            for value in backup.saved_versions(name).await.into_iter().filter(|value| value.version < oldest)
+            {
+                all.entry(value.version).or_insert(value);
             }
         }
         all.extend(local.into_iter().map(|value| (value.version, value)));

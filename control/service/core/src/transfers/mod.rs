@@ -103,7 +103,7 @@ impl Transfers {
             probes: Probes::default(),
             cache: cache.clone().map(|cache| CacheTier::new(cache, velod.clone(), Arc::clone(&metrics))),
         });
-        let planner = Planner::new(velod.clone(), names, Arc::clone(&directory));
+        let planner = Planner::new(velod.clone(), names, Arc::clone(&directory), origin.clone());
         let deltas =
             Arc::new(Deltas::new(Arc::clone(&sources), planner, cluster.paths.data_dir().to_owned()));
         Self { node: cluster.node, velod, metrics, cluster, directory, sources, deltas, pulls, origin, cache }

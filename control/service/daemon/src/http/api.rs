@@ -335,6 +335,7 @@ pub(super) async fn put_ref(
             .await
             .map_err(unreachable)?;
     }
+    app.services.backup.confirm_write(&name).await.map_err(unreachable)?;
     app.services.transfers.count_delta(&text, id.blob).await;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
@@ -359,6 +360,7 @@ pub(super) async fn delete_ref(
         }));
     };
     record_change(&app, &entry);
+    app.services.backups.handle_removal(entry.name());
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 

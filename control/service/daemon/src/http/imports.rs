@@ -53,6 +53,7 @@ fn view(app: &App, import: &Import) -> ImportView {
         waiting: import.retry_status().filter(|_| state == JobPhase::Running),
         left_out: skipped_files,
         notes,
+        stale: import.stale.lock().clone(),
         plan: import.plan().filter(|_| state == JobPhase::Running),
     }
 }

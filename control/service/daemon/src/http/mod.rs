@@ -8,6 +8,7 @@
 //! `docs/development.md` explains how to add a route.
 
 mod api;
+mod backup;
 mod catalog;
 mod cluster;
 mod conflicts;

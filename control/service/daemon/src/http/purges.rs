@@ -8,6 +8,7 @@ use velo_object::{Failure, FailureCode};
 use velo_peers::refs::{RefName, is_internal};
 
 use super::api::{refusal, resolve_reference};
+use super::backup::failed;
 use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 
@@ -61,7 +62,13 @@ async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
         plan.wait_for_absent();
     }
     let is_name = request.what.parse().is_ok_and(|name| app.services.names.resolve_name(&name).is_some());
-    Ok(PurgeReply {
+    let name = request.what.parse::<RefName>().ok();
+    let ids = plan.ids.clone();
+    let erase = |dry_run| app.services.backups.erase(name.as_ref(), &ids, dry_run);
+    // A purge that cannot reach the origin must fail before it erases anything.
+    let origin = if request.origin { Some(erase(true).await.map_err(failed)?) } else { None };
+    let mut reply = PurgeReply {
+        origin,
         ids: plan.ids.iter().map(ToString::to_string).collect(),
         removed_name: is_name.then_some(request.what),
         spared_for: plan.spared_for.iter().map(ToString::to_string).collect(),
@@ -71,7 +78,22 @@ async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
             true => purges.preview(&plan).await,
             false => view(app, purges.start(plan).await.map_err(start_error)?).await?,
         },
-    })
+    };
+    match &name {
+        _ if request.dry_run => {}
+        _ if request.origin => {
+            let unfinished = |failure: Failure| {
+                failed(Failure::new(
+                    failure.code,
+                    format!("the nodes are erasing the content, but {failure}; repeat the command"),
+                ))
+            };
+            reply.origin = Some(erase(false).await.map_err(unfinished)?);
+        }
+        Some(name) => app.services.backups.handle_removal(name),
+        None => {}
+    }
+    Ok(reply)
 }
 
 fn start_error(error: PurgeError) -> ApiError {

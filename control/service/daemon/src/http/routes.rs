@@ -12,7 +12,9 @@ use velo_core::audit::Kind;
 use velo_http_server::{ApiError, Caller};
 
 use super::handler::{Handler, Input, bind};
-use super::{App, Shared, api, catalog, cluster, conflicts, content, imports, leaving, page, purges, puts};
+use super::{
+    App, Shared, api, backup, catalog, cluster, conflicts, content, imports, leaving, page, purges, puts,
+};
 use super::{replication, repositories, retention, rollouts, tokens, transfers, warm};
 
 /// The paths that need no token.
@@ -37,6 +39,15 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(api::speed_test),
         bind(api::status),
         bind(api::usage),
+        bind(backup::clusters),
+        bind(backup::forget),
+        bind(backup::prune),
+        bind(backup::remove),
+        bind(backup::restore),
+        bind(backup::save),
+        bind(backup::set),
+        bind(backup::status),
+        bind(backup::verify),
         bind(catalog::search),
         bind(catalog::versions),
         bind(cluster::add_holder),
@@ -181,6 +192,9 @@ async fn serve(
 /// Returns whether a route makes a record or a root, which a node that has finished leaving must hand over.
 fn is_write(route: &Description) -> bool {
     let others = [
+        routes::SetBackupPolicy::DESCRIPTION.name,
+        routes::RemoveBackupPolicy::DESCRIPTION.name,
+        routes::RestoreBackup::DESCRIPTION.name,
         routes::CreateTree::DESCRIPTION.name,
         routes::FollowForge::DESCRIPTION.name,
         routes::UnfollowForge::DESCRIPTION.name,

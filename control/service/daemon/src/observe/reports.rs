@@ -184,6 +184,12 @@ impl ReportProblems for Rollouts {
     }
 }
 
+impl ReportProblems for velo_backup::Backups {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        Vec::from_iter(self.problem().map(|text| (Severity::Warning, text)))
+    }
+}
+
 impl ReportProblems for Cache {
     fn problems(&self) -> Vec<(Severity, String)> {
         self.problem().map(|text| (Severity::Warning, text)).into_iter().collect()

@@ -107,6 +107,13 @@ impl Uploads {
                 copies.confirm(&name, &key).await?;
             }
             this.handover.after_write(&name, &key).await?;
+            if this.backup.delays(&name) {
+                this.publish(&name).await?;
+                this.backup
+                    .confirm_write(&name)
+                    .await
+                    .map_err(|failure| UploadError::Unavailable(failure.message))?;
+            }
             Ok(modified_ms)
         })
         .await

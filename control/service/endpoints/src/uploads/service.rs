@@ -50,6 +50,7 @@ pub struct Uploads {
     pub(super) collector: Arc<Collector>,
     pub(crate) purger: Arc<Purger>,
     pub(super) rollouts: Arc<Rollouts>,
+    pub(super) backup: Arc<velo_core::backup::Backup>,
     copier: Arc<Copier>,
     pub(crate) room: Room,
     /// The objects of a node that leaves.
@@ -87,6 +88,7 @@ impl Uploads {
             room: core.room.clone(),
             handover,
             rollouts: Arc::clone(&core.rollouts),
+            backup: Arc::clone(&core.backup),
             bases,
             reader,
             pins,

@@ -78,7 +78,7 @@ impl CredentialError {
 
     /// Reports the failure as denied access, so that another node tries the download.
     pub(crate) fn denial(&self, url: &str) -> RemoteError {
-        RemoteError::Denied {
+        RemoteError::NoCredentials {
             url: url.to_owned(),
             reason: format!("this node has no credentials for S3: {self}"),
         }

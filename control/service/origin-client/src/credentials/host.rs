@@ -18,7 +18,7 @@ use crate::{CONNECT_TIMEOUT, STALL_TIMEOUT, ca_bundle, client_builder};
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Returns the context of this process. An empty variable counts as unset.
-pub(super) fn context() -> Context {
+pub(crate) fn context() -> Context {
     let envs = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty());
@@ -38,7 +38,7 @@ impl FileRead for Files {
         let content = std::fs::read(path).inspect_err(|error| {
             // `reqsign` treats an unreadable file like a missing one.
             if error.kind() != std::io::ErrorKind::NotFound {
-                tracing::warn!(path, %error, "a file with settings for AWS cannot be read");
+                tracing::warn!(path, %error, "a file with credentials or their settings cannot be read");
             }
         });
         Ok(content?)

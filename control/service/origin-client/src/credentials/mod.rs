@@ -15,13 +15,12 @@ mod sources;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use async_trait::async_trait;
 use object_store::aws::AwsCredential;
-use object_store::client::CredentialProvider;
 use parking_lot::Mutex;
 
 pub(super) use audience::Audiences;
-pub(super) use error::CredentialError;
+use error::CredentialError;
+pub(super) use host::context;
 use profile::FileVersions;
 pub(super) use profile::{ServiceSettings, SharedFiles};
 use sources::{Keys, Sources};
@@ -165,13 +164,4 @@ impl Credentials {
 fn renewal_time(now: SystemTime, expires_at: SystemTime) -> SystemTime {
     let life = expires_at.duration_since(now).unwrap_or_default();
     now + (life - RENEWAL_MARGIN.min(life / 2)).max(RELOAD_PAUSE)
-}
-
-#[async_trait]
-impl CredentialProvider for Credentials {
-    type Credential = AwsCredential;
-
-    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        self.get().await.map_err(|error| object_store::Error::Generic { store: "S3", source: error.into() })
-    }
 }

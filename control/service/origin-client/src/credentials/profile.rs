@@ -14,6 +14,8 @@ use super::host;
 pub(crate) struct SharedFiles {
     pub(super) context: Context,
     pub(super) selected: String,
+    /// Whether a bucket names the profile, so that no other source counts.
+    pub(super) is_exclusive: bool,
     config: Option<String>,
     credentials: Option<String>,
 }
@@ -45,10 +47,15 @@ impl SharedFiles {
         let selected = context.env_var("AWS_PROFILE").or_else(|| context.env_var("AWS_DEFAULT_PROFILE"));
         Self {
             selected: selected.unwrap_or_else(|| "default".to_owned()),
+            is_exclusive: false,
             config: path("AWS_CONFIG_FILE", "~/.aws/config"),
             credentials: path("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
             context,
         }
+    }
+
+    pub(crate) fn only(self, profile: &str) -> Self {
+        Self { selected: profile.to_owned(), is_exclusive: true, ..self }
     }
 
     pub(super) fn versions(&self) -> FileVersions {

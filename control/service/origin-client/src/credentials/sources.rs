@@ -84,6 +84,14 @@ impl Sources {
     }
 
     async fn first(&self) -> Result<Credential, CredentialError> {
+        if self.files.is_exclusive {
+            let profile = self.files.profile(&self.files.selected)?;
+            let problem = "does not exist or has no credentials; check its name in origin.buckets";
+            return self
+                .profile(&profile, 0)
+                .await?
+                .ok_or_else(|| self.files.blame_unreadable(invalid(&profile, problem)));
+        }
         if let Some(credential) = self.environment()? {
             return Ok(credential);
         }

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use velo_peers::readers::Key;
 use velo_runtime::boxed;
 
-pub(crate) use records::{DOCUMENT_PREFIX, FILE_PREFIX, revocation_record, timed_record};
+pub(crate) use records::{DOCUMENT_PREFIX, FILE_PREFIX, LISTING_PREFIX, revocation_record, timed_record};
 pub use records::{GIT_PREFIX, REVOCATION_PREFIX, RecordStore};
 
 use self::records::parse_time;

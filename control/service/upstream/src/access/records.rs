@@ -33,6 +33,8 @@ const WRITES_PER_EVICTION: usize = 500;
 pub(crate) const FILE_PREFIX: [u8; 4] = *b"file";
 /// The first bytes of the keys of mirrored documents, which have their own limit.
 pub(crate) const DOCUMENT_PREFIX: [u8; 4] = *b"docs";
+/// The first bytes of the keys of the listings of buckets, which have their own limit.
+pub(crate) const LISTING_PREFIX: [u8; 4] = *b"list";
 /// The first bytes of the keys of the grants of Git mirrors, which have their own limit.
 pub const GIT_PREFIX: [u8; 4] = *b"gits";
 /// The first bytes of the keys of revocations, which also have their own limit. The value is a time in
@@ -249,7 +251,8 @@ fn replace_file(dir: &Path, path: &Path, value: &[u8]) -> std::io::Result<()> {
 fn evict_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
     // The last class has all other records.
     let prefixes =
-        [&REVOCATION_PREFIX[..], &FILE_PREFIX, &DOCUMENT_PREFIX, &GIT_PREFIX, &[]].map(hex::encode);
+        [&REVOCATION_PREFIX[..], &FILE_PREFIX, &DOCUMENT_PREFIX, &GIT_PREFIX, &LISTING_PREFIX, &[]]
+            .map(hex::encode);
     let mut classes = prefixes.each_ref().map(|_| Vec::new());
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

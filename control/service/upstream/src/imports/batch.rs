@@ -1,4 +1,4 @@
-//! Gets many small files together: with one claim, one lookup at each witness, and one flush for their mappings.
+//! Gets many small files together: with one claim, and one lookup at each witness.
 //!
 //! The files pass through memory, and reach the store in packs. Each still has a mapping of its own, so that a request
 //! for one file, or for a directory in which one file has changed, finds it.

@@ -96,6 +96,13 @@ impl Delegator {
         self.reader(url).is_none() && !self.skipped.contains(&server(url), self.peers.node)
     }
 
+    /// Lets this node try a server again, because it has just listed something there.
+    pub(super) fn note_listing(&self, url: &str) {
+        if velo_origin_client::split_bucket(url).is_some() && self.reader(url).is_none() {
+            self.skipped.0.lock().remove(&(server(url), self.peers.node));
+        }
+    }
+
     /// Returns the member that is known to reach the server of a URL for this node.
     pub(super) fn reader(&self, url: &str) -> Option<NodeId> {
         self.egress.reader(&server(url))

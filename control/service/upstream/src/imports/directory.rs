@@ -82,28 +82,30 @@ impl Tally {
 }
 
 pub(super) async fn fetch(
-    mut fetch: FileFetch<'_>,
-    directory: Directory,
+    fetch: &mut FileFetch<'_>,
+    Directory { files, skipped_files }: &mut Directory,
     mode: Mode,
 ) -> Result<ObjectId, ImportError> {
-    let (Directory { mut files, skipped_files }, import, context) =
-        (directory, fetch.import, &fetch.files.context);
-    import.add_skipped_files(skipped_files);
+    let import = fetch.import;
+    let context = &fetch.files.context;
+    import.add_skipped_files(skipped_files.clone());
     files.sort_by(|(a, _), (b, _)| a.cmp(b));
     import.file_counts[0].store(files.len() as u64, Ordering::Relaxed);
     import.total_bytes.store(files.iter().filter_map(|(_, file)| file.size_bytes).sum(), Ordering::Relaxed);
-    let listing = context.mappings.listing_key(&files);
+    let listing = context.mappings.listing_key(files);
     if let Some(tree) = fetch.files.complete_tree(&listing).await {
         return Ok(tree);
     }
-    fetch.place(&files, mode).await;
+    fetch.place(files, mode).await;
     let _working_set = Hold::working_set(&context.velod).await;
-    files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
-    let is_small = |(_, file): &File| file.size_bytes.is_some_and(|size| size <= PACKED_FILE_BYTES);
-    let ((small, large), tally): ((Vec<_>, Vec<_>), _) =
-        (files.into_iter().partition(is_small), Mutex::default());
-    let (packs, ()) =
-        tokio::try_join!(fetch_small(&fetch, &small, &tally), fetch_large(&fetch, &large, &tally))?;
+    let is_large = |(_, file): &File| file.size_bytes.is_none_or(|size| size > PACKED_FILE_BYTES);
+    files.sort_by(|a, b| {
+        is_large(a).cmp(&is_large(b)).then_with(|| path_order(a.0.as_bytes(), b.0.as_bytes()))
+    });
+    let (small, large) = files.split_at(files.partition_point(|file| !is_large(file)));
+    let tally = Mutex::default();
+    let (packs, ()) = tokio::try_join!(fetch_small(fetch, small, &tally), fetch_large(fetch, large, &tally))?;
+    context.mappings.unsaved.save().await?;
     let Tally { fetched, mut failed, differs_from_listing, .. } = tally.into_inner();
     failed.sort_by(|(a, ..), (b, ..)| a.cmp(b));
     failed.iter().for_each(|(_, url, error)| import.skip_file(url, error));

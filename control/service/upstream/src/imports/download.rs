@@ -51,14 +51,17 @@ impl Access {
         BlobId::from_bytes(mappings.recipe_key(&[&b"draft"[..], &self.source_key(), &size_bytes].concat()))
     }
 
-    /// Returns the digest that the server has for the file. `remote` asks S3 for its checksum.
-    pub(super) async fn expected_digest(&self, remote: Option<Remote>) -> Digest {
+    /// Returns the digest that the server has for the file. `remote` asks a bucket for its checksum.
+    pub(super) async fn expected_digest(
+        &self,
+        remote: Option<Remote>,
+    ) -> Result<Digest, velo_origin_client::RemoteError> {
         let SourceFile { version, size_bytes, .. } = &self.file;
         match remote {
             Some(remote) if !version.is_digest() => {
                 remote.checksum(&version::consistency_check(version)).await
             }
-            _ => version::digest(version, size_bytes.unwrap_or(0)),
+            _ => Ok(version::digest(version, size_bytes.unwrap_or(0))),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Finds a member that can connect to a server when this node cannot, and has it list URLs.
+//! Finds a member that can read a server when this node lacks a route or credentials, and has it list URLs.
 //!
 //! All nodes ask the members in the same order and in growing batches, so they usually settle on the same
 //! *reader*. The dispatcher then assigns the server's files to it. A member that lacks a route remembers that
@@ -20,14 +20,16 @@ use velo_api::{PathFilter, SkippedFile, SnapshotView};
 use velo_core::cluster::Cluster;
 use velo_core::peers::PUSH_TIMEOUT;
 use velo_object::{BlobId, ErrorCode, Failure, FailureCode, NodeId};
-use velo_origin_client::{RemoteError, server};
+use velo_origin_client::{RemoteError, redact_url, server, split_bucket, wait_for_outage};
 use velo_peers::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::payloads::SourceFile;
 use velo_peers::readers::rank_readers;
 use velo_runtime::bounded::BoundedCache;
 
+use super::last_listings::LastListings;
 use super::list::{Directory, Listing, Source, Sources};
+use crate::access::RecordStore;
 use crate::hub::Upstream;
 
 /// Size of the first batch of members, and the factor by which it grows.
@@ -46,7 +48,7 @@ const NO_ROUTE_TTL: Duration = Duration::from_secs(10);
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent listings for other nodes.
 const MAX_LISTINGS: usize = 32;
-const MAX_LISTING_BYTES: usize = 256 << 20;
+const MAX_LISTING_BYTES: usize = 1 << 30;
 
 type Listed = Result<(Listing, Option<SnapshotView>), RemoteError>;
 
@@ -104,6 +106,22 @@ impl WireListing {
     }
 }
 
+/// The member that reads a server for this node.
+#[derive(Clone, Copy)]
+struct Reader {
+    node: NodeId,
+    found_at: Instant,
+    /// Whether this node lacks a route, and not only credentials. It tries those first each time.
+    replaces_route: bool,
+}
+
+/// The reason why a member has not listed a URL.
+enum Unlisted {
+    /// It cannot connect to the server either, and may refer to another member.
+    NoRoute(Option<NodeId>),
+    Silent,
+}
+
 /// A listing for another node.
 struct Task {
     /// Receives the encoded listing. It closes without one if the server is unreachable.
@@ -115,36 +133,90 @@ struct Task {
 pub(crate) struct Egress {
     cluster: Arc<Cluster>,
     sources: Arc<Sources>,
-    /// The reader of each server, and the time at which it was found.
-    readers: Mutex<BoundedCache<String, (NodeId, Instant), 1024>>,
+    last_listings: LastListings,
+    readers: Mutex<BoundedCache<String, Reader, 1024>>,
     /// The time at which this node last failed to connect to each server.
     failures: Mutex<BoundedCache<String, Instant, 1024>>,
     tasks: Mutex<HashMap<(NodeId, u64), Task>>,
 }
 
 impl Egress {
-    pub(super) fn new(cluster: Arc<Cluster>, sources: Arc<Sources>) -> Arc<Self> {
+    pub(super) fn new(cluster: Arc<Cluster>, sources: Arc<Sources>, records: Arc<RecordStore>) -> Arc<Self> {
         let (readers, failures, tasks) = Default::default();
-        Arc::new(Self { cluster, sources, readers, failures, tasks })
+        Arc::new(Self { last_listings: LastListings(records), cluster, sources, readers, failures, tasks })
     }
 
     /// Returns the member that reads a server for this node, if any.
     pub(super) fn reader(&self, server: &str) -> Option<NodeId> {
-        let (node, found_at) = *self.readers.lock().get(server)?;
-        (found_at.elapsed() < READER_TTL).then_some(node)
+        self.current_reader(server).map(|reader| reader.node)
+    }
+
+    fn current_reader(&self, server: &str) -> Option<Reader> {
+        self.readers.lock().get(server).copied().filter(|reader| reader.found_at.elapsed() < READER_TTL)
     }
 
     /// Lists a URL like [`Sources::list`], on another member if necessary.
     pub(super) async fn list(self: &Arc<Self>, source: &Source) -> Listed {
-        let server = server_of(source);
-        if let Some(reader) = self.reader(&server) {
-            match self.list_at(reader, source).await {
-                Ok(listed) => return listed,
-                Err(_) => self.readers.lock().remove(&server),
-            };
+        let time_ms = velo_runtime::now_ms();
+        let listed = self.list_anywhere(source).await;
+        if split_bucket(&source.url).is_some() {
+            self.last_listings.record(source, time_ms, listed.as_ref().map(|(listing, _)| listing)).await;
         }
-        let listed = self.sources.list(source).await;
-        if lacks_route(&listed) { self.search(source).await.unwrap_or(listed) } else { listed }
+        listed
+    }
+
+    /// Like [`Self::list`], but returns an earlier listing while a bucket is down, and sets `warning`.
+    pub(super) async fn list_or_recall(
+        self: &Arc<Self>,
+        source: &Source,
+        warning: &Mutex<Option<String>>,
+    ) -> Listed {
+        let listed = self.list(source).await;
+        if let Err(error) = &listed
+            && error.is_transient()
+            && split_bucket(&source.url).is_some()
+            && let Some(earlier) = self.last_listings.find(source).await
+        {
+            let time = httpdate::fmt_http_date(
+                std::time::UNIX_EPOCH + Duration::from_millis(earlier.time_ms.min(velo_runtime::now_ms())),
+            );
+            tracing::warn!(%error, url = redact_url(&source.url), time, "using an earlier listing");
+            *warning.lock() = Some(format!("these are the files of {time}, because {error}"));
+            return Ok((earlier.response, None));
+        }
+        listed
+    }
+
+    async fn list_anywhere(self: &Arc<Self>, source: &Source) -> Listed {
+        let server = server_of(source);
+        let reader = self.current_reader(&server);
+        if let Some(listed) = self.ask(reader.filter(|reader| reader.replaces_route), source).await {
+            return listed;
+        }
+        let listed = self.list_here(source).await;
+        let is_unauthorised = lacks_credentials(&server, &listed);
+        if let Some(listed) = self.ask(reader.filter(|_| is_unauthorised), source).await {
+            return listed;
+        }
+        self.readers.lock().remove(&server);
+        if is_unauthorised || lacks_route(&listed) { self.search(source, listed).await } else { listed }
+    }
+
+    /// Returns the listing of a reader that still has access.
+    async fn ask(&self, reader: Option<Reader>, source: &Source) -> Option<Listed> {
+        self.list_at(reader?.node, source).await.ok().filter(|listed| !lacks_credentials(&source.url, listed))
+    }
+
+    /// Lists a URL on this node. It gives up on a bucket soon if an earlier listing can stand in.
+    async fn list_here(&self, source: &Source) -> Listed {
+        let outage = async {
+            let reason = wait_for_outage(split_bucket(&source.url)?.0).await;
+            self.last_listings.find(source).await.map(|_| reason)
+        };
+        tokio::select! {
+            listed = Box::pin(self.sources.list(source)) => listed,
+            Some(reason) = Box::pin(outage) => Err(RemoteError::NoRoute { url: source.url.clone(), reason }),
+        }
     }
 
     /// Finds the current version of one file, like [`Sources::probe`].
@@ -156,29 +228,38 @@ impl Egress {
         if self.reader(&server(url)).is_none() {
             return self.sources.probe(url, token).await;
         }
-        Ok(self.list(&file_source(url, token)).await?.0)
+        Ok(self.list_anywhere(&file_source(url, token)).await?.0)
     }
 
     /// Searches for a new reader for the server of a file. Any response of a web server proves a route, so
     /// the search needs no token.
     pub(super) async fn find_reader(self: &Arc<Self>, url: &str) -> bool {
         self.readers.lock().remove(&server(url));
-        self.search(&file_source(url, None)).await.is_some_and(|listed| !lacks_credentials(url, &listed))
+        let _ = self.search(&file_source(url, None), Err(no_route(url))).await;
+        self.reader(&server(url)).is_some()
     }
 
-    /// Returns the listing of the first member that reaches the server. A member without credentials is no
-    /// reader, and its error is returned only if there is no other.
-    async fn search(self: &Arc<Self>, source: &Source) -> Option<Listed> {
+    /// Returns the listing of the first member that has access, after this node has got `own`. If none has, a refusal
+    /// by the server counts before an outage, and that before missing credentials.
+    async fn search(self: &Arc<Self>, source: &Source, own: Listed) -> Listed {
         let server = server_of(source);
         if is_host_local(&server) {
-            return None;
+            return own;
         }
         let key = BlobId::of(server.as_bytes());
         let members = self.cluster.reachable_members();
         let mut queue = VecDeque::from(rank_readers(key.as_bytes(), members));
         let mut untried: HashSet<NodeId> = queue.iter().copied().collect();
         let (mut running, mut batch) = (FuturesUnordered::new(), 1);
-        let mut denial = None;
+        let replaces_route = lacks_route(&own);
+        let mut failure = own;
+        let mut note = |other: Listed| {
+            let weight =
+                |listed: &Listed| (matches!(listed, Err(RemoteError::Denied { .. })), lacks_route(listed));
+            if weight(&other) > weight(&failure) {
+                failure = other;
+            }
+        };
         let mut batches = tokio::time::interval(BATCH_INTERVAL);
         let request = |node| async move { (node, self.list_at(node, source).await) };
         while !(untried.is_empty() && running.is_empty()) {
@@ -189,19 +270,25 @@ impl Egress {
                     running.extend(nodes.filter(|node| untried.remove(node)).map(request));
                 }
                 Some((node, result)) = running.next() => match result {
-                    Ok(listed) if lacks_credentials(&server, &listed) => denial = Some(listed),
+                    Ok(listed) if lacks_credentials(&server, &listed) => note(listed),
                     Ok(listed) => {
                         let reader = self.cluster.describe(&node);
                         tracing::info!(server, reader, "reading through a member");
-                        self.readers.lock().insert(server, (node, Instant::now()));
-                        velo_runtime::spawn(Arc::clone(self).recheck_route(source.clone()));
-                        return Some(listed);
+                        self.readers.lock().insert(server, Reader { node, found_at: Instant::now(), replaces_route });
+                        if replaces_route {
+                            velo_runtime::spawn(Arc::clone(self).recheck_route(source.clone()));
+                        }
+                        return listed;
                     }
-                    Err(referral) => running.extend(referral.filter(|node| untried.remove(node)).map(request)),
+                    Err(Unlisted::NoRoute(referral)) => {
+                        note(Err(no_route(&source.url)));
+                        running.extend(referral.filter(|node| untried.remove(node)).map(request));
+                    }
+                    Err(Unlisted::Silent) => {}
                 },
             }
         }
-        denial
+        failure
     }
 
     /// Drops a new reader if this node reaches the server too. The search then only outlasted an outage.
@@ -217,12 +304,12 @@ impl Egress {
         }
     }
 
-    /// Has one member list a URL. If it cannot, the error has the member that it refers to.
-    async fn list_at(&self, node: NodeId, source: &Source) -> Result<Listed, Option<NodeId>> {
+    /// Has one member list a URL.
+    async fn list_at(&self, node: NodeId, source: &Source) -> Result<Listed, Unlisted> {
         let Source { url, hub, filter } = source.clone();
         let wire = WireSource { url, hub: hub.endpoint, token: hub.token, filter };
-        let encoded = serde_json::to_string(&wire).map_err(|_| None)?;
-        let (ticket, mut received) = (getrandom::u64().map_err(|_| None)?, Vec::new());
+        let encoded = serde_json::to_string(&wire).map_err(|_| Unlisted::Silent)?;
+        let (ticket, mut received) = (getrandom::u64().map_err(|_| Unlisted::Silent)?, Vec::new());
         while received.len() < MAX_LISTING_BYTES {
             let request = ListRequest { ticket, source: encoded.clone(), offset: received.len() as u64 };
             match self.cluster.peers().request(node, &PeerRequest::List(request), PUSH_TIMEOUT).await {
@@ -232,13 +319,15 @@ impl Egress {
                         break;
                     }
                 }
-                Ok(PeerResponse::List(ListResponse::NoRoute { reader })) => return Err(reader),
+                Ok(PeerResponse::List(ListResponse::NoRoute { reader })) => {
+                    return Err(Unlisted::NoRoute(reader));
+                }
                 Ok(PeerResponse::List(ListResponse::Pending)) => sleep(POLL_INTERVAL).await,
                 Err(error) if error.is_busy() => sleep(POLL_INTERVAL).await,
-                Ok(_) | Err(_) => return Err(None),
+                Ok(_) | Err(_) => return Err(Unlisted::Silent),
             }
         }
-        let listing: WireListing = serde_json::from_slice(&received).map_err(|_| None)?;
+        let listing: WireListing = serde_json::from_slice(&received).map_err(|_| Unlisted::Silent)?;
         Ok(listing.into_listed(wire.url, &self.cluster.describe(&node)))
     }
 
@@ -252,7 +341,8 @@ impl Egress {
             .map_err(|_| Failure::invalid("the source of the listing is malformed"))?;
         let source = Source { url, hub: Upstream { endpoint: hub, token }, filter };
         let (server, key) = (server_of(&source), (caller, request.ticket));
-        let reader = self.reader(&server);
+        let reader =
+            self.current_reader(&server).filter(|reader| reader.replaces_route).map(|reader| reader.node);
         let has_failed = self.failures.lock().get(&server).is_some_and(|at| at.elapsed() < NO_ROUTE_TTL);
         if reader.is_some() || has_failed || is_host_local(&server) {
             return Ok(ListResponse::NoRoute { reader });
@@ -290,7 +380,7 @@ impl Egress {
     fn start(self: &Arc<Self>, key: (NodeId, u64), source: Source) -> Task {
         let ((sender, result), this) = (watch::channel(None), Arc::clone(self));
         let listing = velo_runtime::spawn(async move {
-            let listed = this.sources.list(&source).await;
+            let listed = this.list_here(&source).await;
             if lacks_route(&listed) {
                 this.failures.lock().insert(server_of(&source), Instant::now());
             } else {
@@ -306,6 +396,13 @@ impl Egress {
             this.tasks.lock().remove(&key);
         });
         Task { result, polled_at: Instant::now() }
+    }
+}
+
+fn no_route(url: &str) -> RemoteError {
+    RemoteError::NoRoute {
+        url: url.to_owned(),
+        reason: "no node with credentials reaches its server".to_owned(),
     }
 }
 
@@ -327,7 +424,7 @@ fn lacks_route(listed: &Listed) -> bool {
 
 /// Returns whether a node has no access to a bucket. Other nodes may have, because each uses its own account.
 fn lacks_credentials(url: &str, listed: &Listed) -> bool {
-    let is_bucket = matches!(url.split_once("://"), Some(("s3" | "gs" | "az", _)));
+    let is_bucket = split_bucket(url).is_some();
     let code = listed.as_ref().err().map(RemoteError::failure_code);
     is_bucket && matches!(code, Some(FailureCode::Denied | FailureCode::Unconfigured))
 }
@@ -374,7 +471,10 @@ mod tests {
         socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let origin = format!("http://{}", socket.local_addr().expect("a local address"));
         let source = file_source(&format!("{origin}/file"), None);
-        egress.readers.lock().insert(origin.clone(), (reader, Instant::now()));
+        egress
+            .readers
+            .lock()
+            .insert(origin.clone(), Reader { node: reader, found_at: Instant::now(), replaces_route: true });
         Arc::clone(egress).recheck_route(source.clone()).await;
         assert_eq!(egress.reader(&origin), Some(reader));
 

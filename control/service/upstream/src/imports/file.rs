@@ -1,7 +1,7 @@
 //! Brings one file of an import to this node, and starts again if the file changes meanwhile.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,11 +65,29 @@ pub(crate) struct FileFetch<'a> {
     pub(super) token: Option<&'a str>,
     pub(super) import: &'a Import,
     placement: Placement,
+    has_seen_change: AtomicBool,
 }
 
 impl<'a> FileFetch<'a> {
     pub(crate) fn new(files: &'a Files, token: Option<&'a str>, import: &'a Import) -> Self {
-        Self { files, token, import, placement: Placement::default() }
+        Self {
+            files,
+            token,
+            import,
+            placement: Placement::default(),
+            has_seen_change: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether a file has turned out to be replaced or deleted.
+    pub(super) fn has_seen_change(&self) -> bool {
+        self.has_seen_change.load(Ordering::Relaxed)
+    }
+
+    /// Withdraws the caller's decision about a file that has changed.
+    pub(super) fn forget_placement(&mut self, path: &str) {
+        self.placement.present.remove(path);
+        self.placement.sinks.remove(path);
     }
 
     /// Waits for the caller's decisions about these files, if it makes any.
@@ -127,7 +145,13 @@ impl<'a> FileFetch<'a> {
                 };
             }
             // A change can also cause other errors, so probe the server for a new version.
-            match self.files.egress.probe(&file.url, token.map(str::to_owned)).await? {
+            let probed = self.files.egress.probe(&file.url, token.map(str::to_owned)).await;
+            let has_changed = match &probed {
+                Ok(Listing::File(current)) => current.version != file.version,
+                probed => matches!(probed, Ok(_) | Err(RemoteError::NotFound(_))),
+            };
+            self.has_seen_change.fetch_or(has_changed || error.is_changed(), Ordering::Relaxed);
+            match probed? {
                 Listing::File(current) if !seen_versions.contains(&current.version) => {
                     seen_versions.push(current.version.clone());
                     file = current;

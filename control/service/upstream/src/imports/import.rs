@@ -16,7 +16,7 @@ use super::list::{Listing, Source};
 use super::on_demand::ListedFiles;
 use super::reader::{self, Body, ReadRequest};
 use super::state::{Import, Mode};
-use super::{ImportError, Imports, catch_panic, directory, version};
+use super::{ImportError, Imports, catch_panic, snapshot, version};
 
 /// Number of imports above which finished ones are dropped.
 const MAX_IMPORTS: usize = 256;
@@ -152,8 +152,9 @@ impl Imports {
             return images.import(source, import).await;
         }
         let token = source.hub.token.as_deref();
-        let (listing, snapshot) = self.egress.list(source).await?;
+        let (listing, snapshot) = self.egress.list_or_recall(source, &import.stale).await?;
         import.set_snapshot(snapshot);
+        self.context.delegator.note_listing(&source.url);
         let skipped_files =
             if let Listing::Directory(directory) = &listing { &directory.skipped_files[..] } else { &[] };
         if let Mode::OnDemand { unless_cached, incomplete } = mode
@@ -167,7 +168,7 @@ impl Imports {
         }
         let mut fetch = FileFetch::new(&self.files, token, import);
         let content = match listing {
-            Listing::Directory(directory) => return directory::fetch(fetch, directory, mode).await,
+            Listing::Directory(directory) => return snapshot::fetch(fetch, source, directory, mode).await,
             Listing::File(file) => {
                 import.file_counts[0].store(1, Ordering::Relaxed);
                 import.total_bytes.store(file.size_bytes.unwrap_or(0), Ordering::Relaxed);

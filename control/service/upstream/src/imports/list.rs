@@ -8,8 +8,8 @@ use reqwest::header::HeaderMap;
 use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
 use velo_object::tree::check_path;
 use velo_origin_client::{
-    Location, Logins, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator,
-    redact_url, with_retries,
+    Location, Logins, Metering, Object, ObjectStores, Pages, ProbeResult, Remote, RemoteError, Validator,
+    redact_url, split_bucket, url_of_version, with_retries,
 };
 use velo_peers::payloads::{SourceFile, Version};
 
@@ -17,7 +17,7 @@ use super::{url_secrets, version};
 use crate::hub::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
 
 /// Maximum number of selected files in one import.
-const MAX_FILES: usize = 100_000;
+const MAX_FILES: usize = 2_000_000;
 
 /// A URL to import, with its credentials and filter.
 #[derive(Debug, Clone)]
@@ -132,15 +132,25 @@ impl Sources {
     }
 
     async fn list_bucket(&self, url: &str, filter: &PathFilter) -> Result<Listing, RemoteError> {
-        let bucket = url.split('/').take(3).collect::<Vec<_>>().join("/");
-        let key = url.strip_prefix(&bucket).and_then(|key| key.strip_prefix('/')).unwrap_or_default();
+        // A key can contain `?versionId=` too.
+        if let Some(version) = url_of_version(url)
+            && !url.ends_with('/')
+        {
+            return match self.probe(url, None).await {
+                Err(RemoteError::NotFound(_) | RemoteError::Denied { .. }) => {
+                    self.probe(&version, None).await
+                }
+                probed => probed,
+            };
+        }
+        let (bucket, key) = split_bucket(url).unwrap_or((url, ""));
         let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
         let list = || async {
-            let mut pages = self.stores.list(url, &folder)?;
-            let mut selection = Selection::new(&bucket, &folder, filter);
+            let mut pages = Pages::new(self.stores.bucket(url)?.0, folder.clone());
+            let mut selection = Selection::new(bucket, &folder, filter);
             while let Some(objects) = pages.next_page().await? {
                 objects.into_iter().for_each(|object| selection.add(object));
-                if selection.files.len().max(selection.skipped_files.len()) > MAX_FILES {
+                if selection.len() > MAX_FILES {
                     return Err(too_many_files(url));
                 }
             }
@@ -185,6 +195,10 @@ struct Selection<'a> {
 impl<'a> Selection<'a> {
     fn new(bucket: &'a str, prefix: &'a str, filter: &'a PathFilter) -> Self {
         Self { bucket, prefix, filter, files: BTreeMap::new(), skipped_files: Vec::new(), omits_files: false }
+    }
+
+    fn len(&self) -> usize {
+        self.files.len().max(self.skipped_files.len())
     }
 
     fn add(&mut self, object: Object) {

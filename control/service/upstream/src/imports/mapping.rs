@@ -22,6 +22,7 @@ use velo_runtime::{boxed, now_ms};
 
 pub(crate) use velo_peers::mapping::Mapping;
 
+use super::unsaved::Unsaved;
 use super::urls::Urls;
 
 /// Table in the metadata database: file key → signed mapping, and listing key → tree id.
@@ -69,11 +70,13 @@ pub struct Mappings {
     directory: Arc<dyn Holders>,
     urls: Arc<Urls>,
     cache: MappingCache,
+    pub(super) unsaved: Arc<Unsaved>,
 }
 
 impl Mappings {
     pub(super) fn new(cluster: Arc<Cluster>, directory: Arc<dyn Holders>, urls: Arc<Urls>) -> Arc<Self> {
         Arc::new(Self {
+            unsaved: Unsaved::new(cluster.peers().velod, TABLE),
             velod: cluster.peers().velod,
             cluster,
             directory,
@@ -94,7 +97,7 @@ impl Mappings {
         {
             return Some((mapping, signed));
         }
-        let value = self.velod.metadata_get(TABLE, key).await.ok()??;
+        let value = self.unsaved.get(key).await?;
         let signed: Signed = postcard::from_bytes(&value).ok()?;
         let entry = (self.verify(&signed, key).ok()?, signed);
         self.cache.put(key, &entry);
@@ -169,9 +172,7 @@ impl Mappings {
 
     /// Returns the stored mappings without verifying them.
     pub(super) async fn get_unverified(&self, keys: Vec<Key>) -> Vec<Option<Signed>> {
-        let get = |key: Key| async move {
-            postcard::from_bytes(&self.velod.metadata_get(TABLE, &key).await.ok()??).ok()
-        };
+        let get = |key: Key| async move { postcard::from_bytes(&self.unsaved.get(&key).await?).ok() };
         futures_util::stream::iter(keys).map(get).buffered(CONCURRENT_READS).collect().await
     }
 
@@ -197,13 +198,15 @@ impl Mappings {
         self.store_all(&[(mapped.0.file.key(), mapped.1.clone())]).await.map(|()| mapped)
     }
 
-    /// Stores verified mappings with one flush.
+    /// Stores verified mappings. A single one is durable on return, and a batch of small files a moment later.
     pub(super) async fn store_all(&self, mappings: &[(Key, Signed)]) -> Result<(), VelodError> {
-        if mappings.is_empty() {
-            return Ok(());
+        let encode = |signed| postcard::to_stdvec(signed).expect("plain data");
+        if let [(key, signed)] = mappings {
+            self.velod.metadata_put(TABLE, key, Some(encode(signed))).await?;
+            self.unsaved.forget(key);
+        } else {
+            mappings.iter().for_each(|(key, signed)| self.unsaved.add(*key, encode(signed)));
         }
-        let encode = |(key, signed): &(Key, Signed)| Some((key.to_vec(), postcard::to_stdvec(signed).ok()?));
-        self.velod.metadata_put_many(TABLE, mappings.iter().filter_map(encode).collect()).await?;
         mappings.iter().for_each(|(key, _)| self.cache.0.lock().remove(key));
         Ok(())
     }
@@ -242,7 +245,12 @@ impl Mappings {
     pub(crate) async fn expire(&self) {
         let Ok(entries) = self.velod.metadata_scan(TABLE).await else { return };
         let entries = entries.iter().map(|(key, value)| (&key[..], &value[..]));
-        let expired = mapping::expired_keys(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
+        // Trees have a limit of their own, so that a large prefix stays known as a whole.
+        let kinds: (Vec<_>, Vec<_>) = entries.partition(|(_, value)| value.len() == size_of::<BlobId>());
+        let expire =
+            |entries| mapping::expired_keys(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
+        let mut expired = [kinds.0, kinds.1].map(expire).concat();
+        expired.sort_unstable();
         // Failed deletions are repeated in the next pass.
         self.velod
             .metadata_put_all(TABLE, expired.into_iter().map(|key| (key.to_vec(), None)).collect())
@@ -292,6 +300,7 @@ impl Mappings {
 
     /// Removes mappings from this node.
     pub(crate) async fn remove(&self, keys: &[Key]) {
+        keys.iter().for_each(|key| self.unsaved.forget(key));
         self.velod.metadata_put_all(TABLE, keys.iter().map(|key| (key.to_vec(), None)).collect()).await;
         keys.iter().for_each(|key| self.cache.0.lock().remove(key));
     }

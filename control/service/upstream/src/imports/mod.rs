@@ -12,7 +12,8 @@
 //!    sample (`cross_check.rs`). Then the draft becomes a blob, and a node signs the mapping.
 //!
 //! A node without access to the server leaves the listing (`egress.rs`) and the download (`delegate.rs`) to another.
-//! A directory becomes the tree of its files, and every node makes the same tree.
+//! A directory becomes the tree of its files, and every node makes the same tree. `snapshot.rs` keeps a prefix
+//! consistent while it changes, and `last_listings.rs` readable while its bucket is down.
 //!
 //! **Architecture invariant:** an import and a response with a whole file succeed only after the file has matched the
 //! server's digest. A range may be read earlier, but never mixes two versions.
@@ -29,6 +30,7 @@ mod file;
 mod hosts;
 mod import;
 mod joint;
+mod last_listings;
 mod limit_share;
 mod list;
 mod mapping;
@@ -39,9 +41,11 @@ mod pull;
 mod reader;
 mod served;
 mod single;
+mod snapshot;
 mod state;
 mod strategy;
 mod tree;
+mod unsaved;
 mod url_secrets;
 mod urls;
 mod version;
@@ -292,7 +296,8 @@ impl Imports {
         let limit_share = LimitShare::new(cluster.clone(), directory.clone(), stores.limit.clone());
         let sources = Sources::new(stores, Metering::new(hub_budget.clone()), hub_client.clone());
         let mappings = Mappings::new(cluster.clone(), directory, urls.clone());
-        let (hosts, egress) = (Hosts::new(cluster.clone()), Egress::new(cluster.clone(), sources.clone()));
+        let hosts = Hosts::new(cluster.clone());
+        let egress = Egress::new(cluster.clone(), sources.clone(), hub_client.records.clone());
         let witnesses = Witnesses::new(hosts.clone(), mappings.clone());
         let context = Arc::new(Context {
             velod: velod.clone(),

@@ -59,10 +59,12 @@ fn digest(file: &SourceFile) -> Option<String> {
         Version::Sha256(digest) => Some(format!("sha256:{}", hex::encode(digest))),
         Version::Git(digest) => Some(format!("git:{}", hex::encode(digest))),
         // The ETag of an object of one part is its MD5, unless it is encrypted. It then matches no file.
-        Version::Tag(tag) if file.url.starts_with("s3://") => hex::decode(tag.trim_matches('"'))
-            .ok()
-            .filter(|md5| md5.len() == 16)
-            .map(|md5| format!("md5:{}", hex::encode(md5))),
+        Version::Tag(tag) if ["s3://", "gs://"].iter().any(|scheme| file.url.starts_with(scheme)) => {
+            hex::decode(tag.trim_matches('"'))
+                .ok()
+                .filter(|md5| md5.len() == 16)
+                .map(|md5| format!("md5:{}", hex::encode(md5)))
+        }
         Version::Tag(_) | Version::Weak(_) | Version::Mirrored { .. } => None,
     }
 }

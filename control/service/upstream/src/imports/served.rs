@@ -89,7 +89,7 @@ impl Served {
         let mut check = Arc::clone(&self.check).lock_owned().await;
         if matches!(*check, Check::NotStarted) {
             let remote = downloads.context.sources.open_remote(&access.file, access.token.clone())?;
-            let digest = access.expected_digest(Some(remote)).await;
+            let digest = access.expected_digest(Some(remote)).await?;
             *check = if digest.is_none() {
                 Check::Ended { has_matched: true }
             } else {

@@ -55,6 +55,8 @@ pub struct Import {
     server: String,
     skipped_files: Mutex<Vec<SkippedFile>>,
     notes: Mutex<Vec<String>>,
+    /// The warning, if the files are those of an earlier listing.
+    pub stale: Mutex<Option<String>>,
     snapshot: Mutex<Option<SnapshotView>>,
     file_progress: Mutex<Vec<Arc<AtomicU64>>>,
     result: Mutex<Option<Result<ObjectId, ImportError>>>,
@@ -77,6 +79,7 @@ impl Import {
             server: server(if is_hub_url { &source.hub.endpoint } else { &source.url }),
             skipped_files: Mutex::default(),
             notes: Mutex::default(),
+            stale: Mutex::default(),
             snapshot: Mutex::default(),
             file_counts: Default::default(),
             total_bytes: AtomicU64::new(0),
@@ -94,6 +97,14 @@ impl Import {
     pub fn finish(&self, result: Result<ObjectId, ImportError>) {
         self.result.lock().get_or_insert(result);
         self.changed.notify_waiters();
+    }
+
+    /// Forgets the progress before the files of a newer listing are fetched.
+    pub(super) fn restart(&self) {
+        self.skipped_files.lock().clear();
+        self.file_progress.lock().clear();
+        self.file_counts[1].store(0, Ordering::Relaxed);
+        self.stale.lock().take();
     }
 
     pub(super) fn has_ended(&self) -> bool {

@@ -49,6 +49,9 @@ async fn get_uncached(context: &Arc<Context>, download: &Arc<Download>) -> Resul
         Err(error)
             if is_node_specific(error.failure_code()) || matches!(error, ImportError::NoDownloader(_)) =>
         {
+            // The draft that has followed the other node must close before it can be opened again.
+            download.arrivals.set_draft(None);
+            download.refusal.lock().take();
             get_directly(context, download)
                 .await
                 .map_err(|own| if is_node_specific(own.failure_code()) { error } else { own })

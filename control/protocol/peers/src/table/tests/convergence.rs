@@ -117,6 +117,14 @@ fn retention_rules_converge() {
 }
 
 #[test]
+fn backup_policies_converge() {
+    converges(true, |rng| {
+        let pattern = format!("runs/{}*", rng.random_range(0..20)).parse().expect("a prefix");
+        (pattern, crate::backup::BackupPolicy { ack: rng.random() })
+    });
+}
+
+#[test]
 fn placements_converge() {
     use crate::replication::rollout::{Placement, Targets};
     converges(false, |rng| {

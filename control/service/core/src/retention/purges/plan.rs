@@ -262,7 +262,18 @@ async fn list_files(
     purge.files =
         files.into_iter().chain(packed.into_iter().take(MAX_PACKED_FILES)).take(MAX_LISTED_FILES).collect();
     if let Some(origin) = &context.transfers.origin {
-        let blobs = Vec::from_iter(plan.ids.iter().map(|id| id.blob));
+        let mut blobs = Vec::from_iter(plan.ids.iter().map(|id| id.blob));
+        // A backup has an image as its delta.
+        for id in &plan.ids {
+            blobs.extend(
+                context
+                    .replication
+                    .links_to(id.blob)
+                    .iter()
+                    .filter(|link| link.target == id.blob)
+                    .map(|link| link.delta),
+            );
+        }
         let absent = origin.presence(blobs.clone()).await.absent;
         plan.in_origin = blobs.iter().any(|blob| !absent.contains(blob));
     }

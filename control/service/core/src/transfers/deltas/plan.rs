@@ -19,6 +19,7 @@ use super::graph::{Costs, Graph, local_costs};
 use super::root;
 use crate::directory::{Holders, Purpose};
 use crate::peers::{CALL_TIMEOUT, QUERY_TIMEOUT};
+use crate::transfers::origin::Origin;
 use crate::velod::{Velod, VelodError, store_available_bytes};
 
 /// Maximum duration of a search: a timeout each for two index holders, a listed holder and a broadcast.
@@ -111,11 +112,17 @@ pub struct Planner {
     velod: Velod,
     names: Arc<Mutex<Refs>>,
     directory: Arc<dyn Holders>,
+    origin: Option<Arc<Origin>>,
 }
 
 impl Planner {
-    pub(crate) fn new(velod: Velod, names: Arc<Mutex<Refs>>, directory: Arc<dyn Holders>) -> Self {
-        Self { velod, names, directory }
+    pub(crate) fn new(
+        velod: Velod,
+        names: Arc<Mutex<Refs>>,
+        directory: Arc<dyn Holders>,
+        origin: Option<Arc<Origin>>,
+    ) -> Self {
+        Self { velod, names, directory, origin }
     }
 
     /// Returns whether the cluster has any delta.
@@ -182,6 +189,9 @@ impl Planner {
         }
         // Remote bases matter only for a target without a complete copy, whose search runs to its end.
         self.search(awaited, bases, &mut graph.costs).await;
+        for (target, links) in &remote {
+            self.search_origin(*target, links, &mut graph.costs).await;
+        }
         builds.extend(
             remote.iter().filter_map(|(target, links)| Build::cheapest(*target, links, &graph.costs)),
         );
@@ -251,7 +261,19 @@ impl Planner {
             return Some(plan);
         }
         self.search(blobs_of(target, links), HashSet::new(), &mut costs).await;
+        self.search_origin(target, links, &mut costs).await;
         avoided.iter().find_map(|avoided| Plan::cheapest(target, links, &costs, avoided))
+    }
+
+    /// Adds the sizes of the origin's blobs to `costs`, if the members cannot supply a version.
+    async fn search_origin(&self, target: BlobId, links: &[Link], costs: &mut Costs) {
+        if let Some(origin) = &self.origin
+            && Recipe::cheapest(target, links, |blob| costs.get(blob).copied()).is_none()
+        {
+            let missing = blobs_of(target, links).into_iter().filter(|blob| !costs.contains_key(blob));
+            let present = origin.presence(missing.collect()).await.present;
+            costs.extend(present.into_iter().map(|(blob, bytes)| (blob, bytes.unwrap_or(1).max(1))));
+        }
     }
 
     async fn is_built(&self, version: BlobId) -> Result<bool, VelodError> {

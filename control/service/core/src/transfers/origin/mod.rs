@@ -4,6 +4,8 @@
 //! Layout, version 1: `velo-1/<first 2 hex>/<64 hex>`, each the plain bytes of one blob (files, packs and
 //! tree tables alike). The table of a tree is written after everything that it names, so an interrupted
 //! upload leaves no table.
+//!
+//! The objects of backups have the same form in another [`Space`], because they are deleted when their versions end.
 
 mod download;
 mod presence;
@@ -12,24 +14,21 @@ mod upload;
 use std::collections::HashMap;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use object_store::aws::AmazonS3;
-use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_origin_client::{
-    Bucket, HttpFile, Limit, ObjectStores, Remote, RemoteError, STALL_TIMEOUT, redact_url, with_retries,
+    ObjectStores, Remote, RemoteError, STALL_TIMEOUT, Storage, redact_url, with_retries,
 };
 use velo_pacing::Backoff;
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::{boxed, host};
 
-use self::upload::{Target, Uploads};
+use self::upload::Uploads;
 use crate::velod::{Velod, VelodError};
 
 /// Concurrent blob transfers for one caller.
@@ -78,6 +77,21 @@ pub enum OriginError {
     /// A file failed.
     #[error("cannot transfer {0}: {1}")]
     Io(BlobId, std::io::Error),
+}
+
+impl From<OriginError> for velo_object::Failure {
+    fn from(error: OriginError) -> Self {
+        use velo_object::FailureCode as Code;
+        let code = match &error {
+            OriginError::Remote(error) => error.failure_code(),
+            OriginError::Velod(error) => error.failure_code(),
+            OriginError::ReadOnly(_) => Code::Unconfigured,
+            OriginError::Incomplete(_) | OriginError::Absent(_) => Code::NotFound,
+            OriginError::Mismatch(_) | OriginError::Tree { .. } => Code::Mismatch,
+            OriginError::Io(..) => Code::Other,
+        };
+        Self::new(code, error)
+    }
 }
 
 /// Totals of a transfer from or to the origin.
@@ -145,18 +159,32 @@ struct BlobBackoff {
     backoff: Backoff,
 }
 
-#[derive(Debug)]
-enum Backend {
-    Objects {
-        /// Client for writes, and for reads without `bucket`.
-        store: Arc<dyn ObjectStore>,
-        prefix: Path,
-        /// Client for reads from S3.
-        bucket: Option<Arc<Bucket>>,
-        /// Client for multipart uploads to S3.
-        in_parts: Option<Arc<AmazonS3>>,
-    },
-    Http,
+/// A place for blobs in the origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Space {
+    /// The objects of `velo put --origin`. Nothing records who needs them, so only a purge deletes them.
+    Permanent,
+    /// The objects that the manifests of backups list.
+    Backup,
+}
+
+impl Space {
+    /// Both spaces.
+    pub const ALL: [Self; 2] = [Self::Permanent, Self::Backup];
+
+    /// Returns the beginning of its keys.
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Self::Permanent => "velo-1/",
+            Self::Backup => "velo-backup-1/objects/",
+        }
+    }
+
+    /// Returns the key of a blob.
+    pub fn key(self, blob: &BlobId) -> String {
+        let digits = blob.to_hex();
+        format!("{}{}/{digits}", self.prefix(), &digits[..2])
+    }
 }
 
 /// Client of the configured origin.
@@ -166,21 +194,14 @@ pub struct Origin {
     base: String,
     /// The redacted URL.
     url: String,
-    backend: Backend,
-    limit: Arc<Limit>,
+    /// The client for its objects.
+    pub storage: Arc<Storage>,
+    /// Whether the last blob was found in [`Space::Backup`], which is then asked first.
+    prefers_backup: AtomicBool,
     shared_reads: SharedReads,
     backoffs: Mutex<BoundedCache<BlobId, BlobBackoff, MAX_BACKOFFS>>,
     read_permits: Semaphore,
     uploads: Uploads,
-}
-
-fn key(blob: &BlobId) -> [String; 3] {
-    let digits = blob.to_hex();
-    ["velo-1".to_owned(), digits[..2].to_owned(), digits]
-}
-
-fn path(prefix: &Path, blob: &BlobId) -> Path {
-    key(blob).into_iter().fold(prefix.clone(), |path, part| path.join(part))
 }
 
 impl Origin {
@@ -190,24 +211,16 @@ impl Origin {
     /// [`OriginError::Remote`] if the URL is invalid.
     pub fn open(url: &str, stores: &ObjectStores) -> Result<Self, OriginError> {
         let url = url.trim_end_matches('/').to_owned();
-        let backend = if url.starts_with("http://") || url.starts_with("https://") {
-            Backend::Http
-        } else {
-            let (store, prefix) = stores.open(&url)?;
-            let is_bucket = url.starts_with("s3://");
-            let bucket = if is_bucket { stores.bucket(&url)?.0 } else { None };
-            let in_parts = is_bucket.then(|| stores.store(&url)).transpose()?;
-            Backend::Objects { store, prefix, bucket, in_parts }
-        };
+        let storage = Arc::new(Storage::open(&url, stores)?);
         Ok(Self {
             url: redact_url(&url),
+            uploads: Uploads::new(Arc::clone(&storage), url.clone()),
             base: url,
-            backend,
-            limit: Arc::clone(&stores.limit),
+            storage,
+            prefers_backup: AtomicBool::new(false),
             shared_reads: Mutex::default(),
             backoffs: Mutex::default(),
             read_permits: Semaphore::new(host::scaled(MAX_READS)),
-            uploads: Uploads::default(),
         })
     }
 
@@ -219,28 +232,39 @@ impl Origin {
     /// Returns the error if the origin cannot be listed. Such an origin appears to lack every blob.
     #[boxed]
     pub async fn check(&self) -> Option<RemoteError> {
-        let Backend::Objects { store, prefix, .. } = &self.backend else { return None };
-        let first = async { store.list(Some(&prefix.clone().join("velo-1"))).next().await };
-        match tokio::time::timeout(STALL_TIMEOUT, first).await {
-            Ok(Some(Err(error))) => Some(velo_origin_client::from_store_error(&self.base, &error)),
-            Ok(_) => None,
-            Err(_) => Some(RemoteError::Stalled(self.base.clone())),
+        if !self.storage.is_writable() {
+            return None;
         }
+        let listed = tokio::time::timeout(
+            STALL_TIMEOUT,
+            self.storage.list(&Space::Permanent.key(&BlobId::from_bytes([0; 32]))),
+        )
+        .await;
+        listed.unwrap_or_else(|_| Err(RemoteError::Stalled(self.base.clone()))).err()
     }
 
-    fn remote(&self, blob: &BlobId) -> Remote {
-        let url = format!("{}/{}", self.base, key(blob).join("/"));
-        let location = match &self.backend {
-            Backend::Objects { store, prefix, bucket, .. } => {
-                let path = path(prefix, blob);
-                match bucket.as_ref().and_then(|bucket| bucket.file(path.as_ref()).ok()) {
-                    Some(file) => velo_origin_client::Location::Http(file),
-                    None => velo_origin_client::Location::Object { store: Arc::clone(store), path, url },
+    /// Returns the object of a blob in either space, with its size. `is_strict` refuses an archived one.
+    #[boxed]
+    pub async fn find(&self, blob: &BlobId, is_strict: bool) -> Result<(Remote, Option<u64>), RemoteError> {
+        let mut spaces = Space::ALL;
+        spaces.rotate_left(self.prefers_backup.load(Ordering::Relaxed).into());
+        let mut failure = RemoteError::NotFound(format!("{}/{}", self.base, Space::Permanent.key(blob)));
+        for space in spaces {
+            let remote = self.storage.remote(&space.key(blob));
+            let size = if is_strict { remote.readable_size().await } else { remote.size().await };
+            match size {
+                Ok(size_bytes) => {
+                    self.prefers_backup.store(space == Space::Backup, Ordering::Relaxed);
+                    return Ok((remote, size_bytes));
                 }
+                Err(RemoteError::NotFound(_)) => {}
+                // The rights of a node may cover only the permanent space.
+                Err(RemoteError::Denied { .. }) if space == Space::Backup => {}
+                Err(error @ (RemoteError::Denied { .. } | RemoteError::Archived { .. })) => failure = error,
+                Err(error) => return Err(error),
             }
-            Backend::Http => velo_origin_client::Location::Http(HttpFile::new(url, None)),
-        };
-        Remote { location, limit: Arc::clone(&self.limit) }
+        }
+        Err(failure)
     }
 
     /// Returns whether the origin has a blob.
@@ -249,7 +273,7 @@ impl Origin {
     /// [`OriginError::Remote`].
     #[boxed]
     pub async fn has(&self, blob: &BlobId) -> Result<bool, OriginError> {
-        match self.remote(blob).size().await {
+        match self.find(blob, false).await {
             Ok(_) => Ok(true),
             Err(RemoteError::NotFound(_)) => Ok(false),
             Err(error) => Err(error.into()),
@@ -314,7 +338,7 @@ impl Origin {
             let parts = parts(root.blob, read(velod, root.blob, MAX_TABLE_BYTES).await?)?;
             let mut puts = futures_util::stream::iter(parts)
                 .map(|part| self.put_blob(velod, part))
-                .buffer_unordered(host::scaled(CONCURRENT_BLOBS));
+                .buffer_unordered(host::scaled(upload::CONCURRENT_PARTS));
             while let Some(put) = puts.try_next().await? {
                 totals.add(put);
             }
@@ -325,27 +349,36 @@ impl Origin {
 
     /// Returns the bytes written, or `None` if the object exists.
     async fn put_blob(&self, velod: &Velod, blob: BlobId) -> Result<Option<u64>, OriginError> {
-        let (file, offset, size, complete) = velod.open(blob, false).await?;
-        if !complete {
-            return Err(OriginError::Incomplete(blob));
-        }
-        let Backend::Objects { store, prefix, in_parts, .. } = &self.backend else {
-            return Err(OriginError::ReadOnly(self.base.clone()));
-        };
-        let (path, url) = (path(prefix, &blob), format!("{}/{}", self.base, key(&blob).join("/")));
-        if matches!(store.head(&path).await, Ok(meta) if meta.size == size) {
+        let stat = velod.stat(vec![blob]).await?.pop().flatten().filter(|stat| stat.complete);
+        // A node may have the right to write, but not to read.
+        let stored = self.storage.remote(&Space::Permanent.key(&blob)).size().await.ok().flatten();
+        if self.storage.is_writable() && stored.is_some() && stored == stat.and_then(|stat| stat.size_bytes) {
             return Ok(None);
         }
-        let target = Target { store, bucket: in_parts.as_ref(), path, url, base: &self.base };
-        self.uploads.write(velod, &target, (blob, file, offset, size)).await?;
-        Ok(Some(size))
+        self.write(velod, Space::Permanent, blob, &AtomicU64::new(0)).await.map(Some)
+    }
+
+    /// Writes a local blob, even if its object exists, and returns its size. The progress is added to `done_bytes`.
+    ///
+    /// # Errors
+    /// [`OriginError`].
+    #[boxed]
+    pub async fn write(
+        &self,
+        velod: &Velod,
+        space: Space,
+        blob: BlobId,
+        done_bytes: &AtomicU64,
+    ) -> Result<u64, OriginError> {
+        if !self.storage.is_writable() {
+            return Err(OriginError::ReadOnly(self.base.clone()));
+        }
+        self.uploads.write(velod, &space.key(&blob), blob, done_bytes).await
     }
 
     /// Aborts the multipart uploads that an earlier run left unfinished.
     pub(crate) async fn abort_stale_uploads(&self, velod: &Velod) {
-        if let Backend::Objects { in_parts: Some(bucket), .. } = &self.backend {
-            self.uploads.abort_stale(velod, &self.base, bucket).await;
-        }
+        self.uploads.abort_stale(velod).await;
     }
 
     /// Reads blobs into the store, except those in backoff.
@@ -414,10 +447,9 @@ impl Origin {
     ) -> Result<u64, OriginError> {
         let io = |error| OriginError::Io(blob, error);
         let _permit = self.read_permits.acquire().await.map_err(|error| io(std::io::Error::other(error)))?;
-        let remote = self.remote(&blob);
-        let size_bytes = match with_retries(|| remote.size()).await {
+        let (remote, size_bytes) = match with_retries(|| self.find(&blob, false)).await {
             Err(RemoteError::NotFound(_)) => return Err(OriginError::Absent(blob)),
-            size_bytes => size_bytes?,
+            found => found?,
         };
         download::read(velod, &remote, blob, size_bytes, read_bytes).await
     }

@@ -6,6 +6,7 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::timeout;
 use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob, Tree};
 use velo_origin_client::{RemoteError, STALL_TIMEOUT, VersionCheck};
+use velo_peers::versions::{Chain, Link, cheapest};
 
 use super::{MAX_READS, MAX_TABLE_BYTES, Origin};
 use crate::velod::Velod;
@@ -24,19 +25,16 @@ impl Origin {
     /// Finds out which blobs the origin has. Stops at the first request that gets no response, so an outage costs
     /// one timeout.
     pub(crate) async fn presence(&self, blobs: Vec<BlobId>) -> Presence {
-        let mut responses =
-            stream::iter(blobs)
-                .map(|blob| async move {
-                    (blob, timeout(STALL_TIMEOUT, self.remote(&blob).readable_size()).await)
-                })
-                .buffer_unordered(MAX_READS);
+        let mut responses = stream::iter(blobs)
+            .map(|blob| async move { (blob, timeout(STALL_TIMEOUT, self.find(&blob, true)).await) })
+            .buffer_unordered(MAX_READS);
         let mut presence = Presence::default();
         let mut failure = None;
         while !presence.is_down
             && let Some((blob, response)) = responses.next().await
         {
             match response.unwrap_or_else(|_| Err(RemoteError::Stalled(self.base.clone()))) {
-                Ok(size_bytes) => _ = presence.present.insert(blob, size_bytes),
+                Ok((_, size_bytes)) => _ = presence.present.insert(blob, size_bytes),
                 Err(RemoteError::NotFound(_)) => _ = presence.absent.insert(blob),
                 // S3 denies a missing key to callers who may not list the bucket, and still confirms the others.
                 Err(error) => {
@@ -85,9 +83,18 @@ impl Origin {
         self.complete_copies(velod, vec![id]).await.contains(&id)
     }
 
+    /// Returns a chain to an image of which the origin confirms every blob.
+    #[velo_runtime::boxed]
+    pub async fn chain(&self, target: BlobId, links: &[Link]) -> Option<Chain> {
+        let blobs: HashSet<BlobId> = links.iter().flat_map(|link| [link.base, link.delta]).collect();
+        let present = self.presence(blobs.into_iter().collect()).await.present;
+        let chain = cheapest(target, links, |blob| *present.get(blob)?)?;
+        (!self.confirms_anything().await).then_some(chain)
+    }
+
     /// Returns whether the server confirms an id that no content has, as one with a maintenance page does.
     async fn confirms_anything(&self) -> bool {
-        let remote = self.remote(&BlobId::from_bytes([0; 32]));
+        let remote = self.storage.remote(&super::Space::Permanent.key(&BlobId::from_bytes([0; 32])));
         let confirms = matches!(timeout(STALL_TIMEOUT, remote.size()).await, Ok(Ok(_)));
         if confirms {
             tracing::warn!("the origin confirms an object that cannot exist, so it does not count as a copy");
@@ -107,7 +114,7 @@ impl Origin {
             Ok(table) => table,
             Err(_) if size_bytes > MAX_TABLE_BYTES => return None,
             Err(_) => {
-                let remote = self.remote(&id.blob);
+                let (remote, _) = self.find(&id.blob, false).await.ok()?;
                 remote.read_small(&VersionCheck::Hash, size_bytes, &0.into()).await.ok()?
             }
         };

@@ -5,45 +5,31 @@
 //! the metadata database, and the next start aborts those that a crash left.
 
 use std::collections::HashSet;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use object_store::aws::AmazonS3;
-use object_store::multipart::{MultipartStore, PartId};
-use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use velo_object::BlobId;
-use velo_origin_client::from_store_error;
+use velo_origin_client::{Multipart, RemoteError, Storage};
+use velo_runtime::host;
 
 use super::OriginError;
-use crate::velod::{Velod, VelodError};
+use crate::velod::Velod;
 
 /// Metadata table that maps an upload id to its origin and object key.
 const TABLE: &str = "uploads";
 const MAX_PARTS: u64 = 10_000;
 /// Minimum part size, and maximum size of a single-request upload.
 const PART_BYTES: u64 = 8 << 20;
-/// Maximum bytes of one blob in flight, unless a single part is larger.
-const MAX_IN_FLIGHT_BYTES: u64 = 4 * PART_BYTES;
+/// The number of parts of that size that all uploads of a small host have in memory.
+pub(super) const CONCURRENT_PARTS: usize = 24;
 
 fn part_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(MAX_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
-}
-
-/// Destination of an upload.
-pub(super) struct Target<'a> {
-    pub(super) store: &'a Arc<dyn ObjectStore>,
-    /// The multipart client, if the origin is an S3 bucket.
-    pub(super) bucket: Option<&'a Arc<AmazonS3>>,
-    pub(super) path: Path,
-    /// URL of the object, for messages.
-    pub(super) url: String,
-    /// URL of the origin.
-    pub(super) base: &'a str,
 }
 
 /// A blob of the store, which is hashed while it is read.
@@ -79,131 +65,164 @@ impl VerifyingReader {
     }
 }
 
-/// Ids of the uploads that this process has started.
-#[derive(Debug, Default)]
-pub(super) struct Uploads(Mutex<HashSet<String>>);
+/// The uploads of this process.
+#[derive(Debug)]
+pub(super) struct Uploads {
+    storage: Arc<Storage>,
+    /// The URL of the origin.
+    base: String,
+    /// The ids of the running ones.
+    started: Arc<Mutex<HashSet<String>>>,
+    /// One permit for each [`PART_BYTES`] in memory.
+    memory: Arc<Semaphore>,
+}
 
-/// A running multipart upload, aborted on drop.
-struct Upload {
-    bucket: Arc<AmazonS3>,
+/// The record of a multipart upload that costs money. Unless it is complete, dropping it aborts the upload.
+struct Unfinished {
+    storage: Arc<Storage>,
+    started: Arc<Mutex<HashSet<String>>>,
     velod: Velod,
-    path: Path,
+    full_key: String,
     id: String,
     is_complete: bool,
 }
 
-impl Upload {
-    async fn begin(
-        uploads: &Uploads,
-        velod: &Velod,
-        target: &Target<'_>,
-        bucket: &Arc<AmazonS3>,
-    ) -> Result<Self, OriginError> {
-        let failed = |error: object_store::Error| OriginError::Remote(from_store_error(&target.url, &error));
-        let id = bucket.create_multipart(&target.path).await.map_err(failed)?;
-        uploads.0.lock().insert(id.clone());
-        let (bucket, velod, path) = (Arc::clone(bucket), velod.clone(), target.path.clone());
-        let upload = Self { bucket, velod, path, id, is_complete: false };
-        let location = format!("{}\n{}", target.base, target.path).into_bytes();
-        upload.velod.metadata_put(TABLE, upload.id.as_bytes(), Some(location)).await?;
-        Ok(upload)
-    }
-
-    /// Marks the upload as complete.
-    async fn mark_complete(mut self) -> Result<(), VelodError> {
-        self.is_complete = true;
-        // If this fails, the next start sends a harmless abort.
-        self.velod.metadata_put(TABLE, self.id.as_bytes(), None).await
-    }
-}
-
-impl Drop for Upload {
+impl Drop for Unfinished {
     fn drop(&mut self) {
+        self.started.lock().remove(&self.id);
         if self.is_complete || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        let (bucket, velod) = (Arc::clone(&self.bucket), self.velod.clone());
-        let (path, id) = (std::mem::take(&mut self.path), std::mem::take(&mut self.id));
-        velo_runtime::spawn(async move { abort(&bucket, &velod, &path, &id).await });
+        let storage = Arc::clone(&self.storage);
+        let velod = self.velod.clone();
+        let [full_key, id] = [&mut self.full_key, &mut self.id].map(std::mem::take);
+        velo_runtime::spawn(async move { abort(&storage, &velod, &full_key, &id).await });
     }
 }
 
 /// Aborts an upload. The next start retries after a failure.
-async fn abort(bucket: &AmazonS3, velod: &Velod, path: &Path, id: &str) {
-    match bucket.abort_multipart(path, &id.to_owned()).await {
-        Ok(()) | Err(object_store::Error::NotFound { .. }) => {
-            let _ = velod.metadata_put(TABLE, id.as_bytes(), None).await;
-        }
-        Err(error) => tracing::warn!(%path, %error, "an upload to the origin could not be aborted"),
+async fn abort(storage: &Storage, velod: &Velod, full_key: &str, id: &str) {
+    match storage.abort(full_key, id).await {
+        Ok(()) => drop(velod.metadata_put(TABLE, id.as_bytes(), None).await),
+        Err(error) => tracing::warn!(%error, "an upload to the origin could not be aborted"),
     }
 }
 
 impl Uploads {
+    pub(super) fn new(storage: Arc<Storage>, base: String) -> Self {
+        Self {
+            storage,
+            base,
+            started: Arc::default(),
+            memory: Arc::new(Semaphore::new(host::scaled(CONCURRENT_PARTS))),
+        }
+    }
+
     /// Aborts the uploads to this origin that an earlier run left unfinished.
-    pub(super) async fn abort_stale(&self, velod: &Velod, base: &str, bucket: &AmazonS3) {
+    pub(super) async fn abort_stale(&self, velod: &Velod) {
         for (id, location) in velod.metadata_scan(TABLE).await.unwrap_or_default() {
-            let (id, location) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&location));
-            let path =
-                location.split_once('\n').filter(|(origin_url, _)| *origin_url == base).map(|(_, path)| path);
-            let path = path.and_then(|path| Path::parse(path).ok());
-            if let Some(path) = path.filter(|_| !self.0.lock().contains(&*id)) {
-                tracing::info!(%path, "aborting an unfinished upload to the origin");
-                abort(bucket, velod, &path, &id).await;
+            let id = String::from_utf8_lossy(&id);
+            if let Some((base, key)) = String::from_utf8_lossy(&location).split_once('\n')
+                && base == self.base
+                && !self.started.lock().contains(&*id)
+            {
+                tracing::info!(key, "aborting an unfinished upload to the origin");
+                abort(&self.storage, velod, key, &id).await;
             }
         }
     }
 
-    /// Uploads a blob from a range of a file.
+    /// Uploads a blob, and returns its size.
     pub(super) async fn write(
         &self,
         velod: &Velod,
-        target: &Target<'_>,
-        (blob, file, offset, size): (BlobId, OwnedFd, u64, u64),
-    ) -> Result<(), OriginError> {
-        let failed = |error: object_store::Error| OriginError::Remote(from_store_error(&target.url, &error));
-        let hasher = blake3::Hasher::new();
-        let mut content =
-            VerifyingReader { blob, file: Arc::new(file.into()), offset, position: 0, size, hasher };
-        if size <= PART_BYTES {
-            let bytes = content.next_chunk(PART_BYTES).await?.unwrap_or_default();
-            if !bytes.is_empty() {
-                content.next_chunk(PART_BYTES).await?;
-            }
-            return target.store.put(&target.path, bytes.into()).await.map(drop).map_err(failed);
+        key: &str,
+        blob: BlobId,
+        done_bytes: &AtomicU64,
+    ) -> Result<u64, OriginError> {
+        let (file, offset, size, complete) = velod.open(blob, false).await?;
+        if !complete {
+            return Err(OriginError::Incomplete(blob));
         }
-        let Some(bucket) = target.bucket else {
-            let parts = target.store.put_multipart(&target.path).await.map_err(failed)?;
-            // Other clouds take as many parts as S3, or more.
-            let size = part_bytes(size);
-            let mut parts = WriteMultipart::new_with_chunk_size(parts, size as usize);
-            let concurrency = (MAX_IN_FLIGHT_BYTES / size).max(1) as usize;
-            let sent = async {
-                while let Some(bytes) = content.next_chunk(size).await? {
-                    parts.wait_for_capacity(concurrency).await.map_err(failed)?;
-                    parts.put(bytes);
-                }
-                Ok(())
-            };
-            return match sent.await {
-                Ok(()) => parts.finish().await.map(drop).map_err(failed),
-                Err(error) => {
-                    let _ = parts.abort().await;
-                    Err(error)
-                }
-            };
+        let mut content = VerifyingReader {
+            blob,
+            file: Arc::new(file.into()),
+            offset,
+            position: 0,
+            size,
+            hasher: blake3::Hasher::new(),
         };
-        let upload = Upload::begin(self, velod, target, bucket).await?;
-        let size = part_bytes(size);
+        if size <= PART_BYTES {
+            let _memory = self.memory.acquire().await;
+            let bytes = content.next_chunk(PART_BYTES).await?.unwrap_or_default();
+            content.next_chunk(PART_BYTES).await?;
+            self.storage.put(key, bytes).await?;
+            done_bytes.fetch_add(size, Ordering::Relaxed);
+            return Ok(size);
+        }
+        let upload = self.storage.begin(key).await?;
+        let unfinished =
+            if upload.id.is_empty() { None } else { Some(self.record(velod, key, &upload.id).await?) };
+        let receipts = self.write_parts(&upload, content, done_bytes).await?;
+        match self.storage.complete(&upload, &receipts).await {
+            // The response to an earlier attempt was lost.
+            Err(RemoteError::NotFound(_)) if self.storage.remote(key).size().await? == Some(size) => {}
+            result => result?,
+        }
+        if let Some(mut unfinished) = unfinished {
+            unfinished.is_complete = true;
+            velod.metadata_put(TABLE, upload.id.as_bytes(), None).await?;
+        }
+        Ok(size)
+    }
+
+    async fn record(&self, velod: &Velod, key: &str, id: &str) -> Result<Unfinished, OriginError> {
+        self.started.lock().insert(id.to_owned());
+        let unfinished = Unfinished {
+            storage: Arc::clone(&self.storage),
+            started: Arc::clone(&self.started),
+            velod: velod.clone(),
+            full_key: self.storage.full_key(key),
+            id: id.to_owned(),
+            is_complete: false,
+        };
+        velod
+            .metadata_put(
+                TABLE,
+                id.as_bytes(),
+                Some(format!("{}\n{}", self.base, unfinished.full_key).into()),
+            )
+            .await?;
+        Ok(unfinished)
+    }
+
+    /// Returns the receipts of the parts, in order.
+    async fn write_parts(
+        &self,
+        upload: &Multipart,
+        content: VerifyingReader,
+        done_bytes: &AtomicU64,
+    ) -> Result<Vec<String>, OriginError> {
+        let size = part_bytes(content.size);
+        let permits = size.div_ceil(PART_BYTES).min(CONCURRENT_PARTS as u64) as u32;
         let parts = futures_util::stream::try_unfold(content, |mut content| async move {
-            Ok::<_, OriginError>(content.next_chunk(size).await?.map(|bytes| (bytes, content)))
+            let memory = Arc::clone(&self.memory)
+                .acquire_many_owned(if content.position < content.size { permits } else { 0 })
+                .await;
+            Ok::<_, OriginError>(content.next_chunk(size).await?.map(|bytes| ((bytes, memory), content)))
         });
-        let (id, concurrency) = (&upload.id, (MAX_IN_FLIGHT_BYTES / size).max(1) as usize);
-        let sent = parts.enumerate().map(|(number, bytes)| async move {
-            bucket.put_part(&target.path, id, number, bytes?.into()).await.map_err(failed)
+        let sent = parts.enumerate().map(|(index, part)| async move {
+            let (bytes, _memory) = part?;
+            let len = bytes.len() as u64;
+            let receipt = self.storage.put_part(upload, index, bytes).await?;
+            done_bytes.fetch_add(len, Ordering::Relaxed);
+            Ok::<_, OriginError>((index, receipt))
         });
-        let sent: Vec<PartId> = sent.buffered(concurrency).try_collect().await?;
-        bucket.complete_multipart(&target.path, id, sent).await.map_err(failed)?;
-        Ok(upload.mark_complete().await?)
+        let concurrency = if self.storage.needs_parts_in_order() { 1 } else { usize::MAX };
+        let mut receipts: Vec<(usize, String)> =
+            sent.buffer_unordered(concurrency).boxed().try_collect().await?;
+        receipts.sort_unstable();
+        Ok(receipts.into_iter().map(|(_, receipt)| receipt).collect())
     }
 }
 

@@ -22,7 +22,7 @@ struct Batch {
     len: usize,
 }
 
-/// Succeeds once the draft is known to match every digest that the server has. `remote` asks S3 for its checksum.
+/// Succeeds once the draft is known to match every digest that the server has. `remote` asks a bucket for its checksum.
 pub(super) async fn verify(
     download: Arc<Download>,
     draft: Arc<Draft>,
@@ -30,7 +30,7 @@ pub(super) async fn verify(
     remote: Option<Remote>,
 ) -> Result<(), ImportError> {
     let file = &download.access.file;
-    let mut digest = download.access.expected_digest(remote).await;
+    let mut digest = download.access.expected_digest(remote).await?;
     let (count, mut next) = (Pieces::new(size_bytes).count(), 0);
     let (mut ready, mut spare) = (Batch::default(), Batch::default());
     // A digest is serial and limits a fast download. So another thread reads the next pieces meanwhile.

@@ -1,0 +1,279 @@
+//! Deletes the objects that only released or purged versions need.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use futures_util::TryStreamExt as _;
+use parking_lot::Mutex;
+use velo_api::OriginRemoval;
+use velo_core::transfers::origin::{MAX_TABLE_BYTES, Space};
+use velo_object::{BlobId, Failure, FailureCode, ObjectId, ObjectKind};
+use velo_origin_client::{Ranges, RemoteError, VersionCheck, with_retries};
+use velo_peers::refs::{RefName, is_internal};
+
+use crate::context::{Context, for_all};
+use crate::entry::{self, Entry, RECORD};
+use crate::record::Hex;
+use crate::{objects, versions};
+
+/// Maximum number of objects under one lock, so that their deletion ends well within its lease.
+const OBJECTS_PER_LOCK: usize = 10_000;
+/// The first bytes of the table of a tree.
+const TABLE_MAGIC: &[u8] = b"VTR";
+
+pub(crate) async fn released(
+    context: &Context,
+    min_age_ms: u64,
+    dry_run: bool,
+) -> Result<OriginRemoval, Failure> {
+    let entries = context.manifest.all().await?;
+    let time_ms = versions::confirm(&context.core).await?;
+    // Nothing else looks after the names without a policy.
+    let obsolete = Vec::from_iter(
+        entry::by_name(&entries)
+            .filter(|group| group[0].cluster == context.cluster)
+            .flat_map(|group| versions::obsolete(&context.core, group, time_ms)),
+    );
+    if !dry_run {
+        versions::release(context, obsolete.clone()).await?;
+    }
+    let is_old = |entry: &Entry| {
+        entry.released_ms().map_or(0, |released_ms| time_ms.saturating_sub(released_ms)) >= min_age_ms
+    };
+    let (old, recent): (Vec<_>, Vec<_>) =
+        entries.into_iter().filter(Entry::is_released).chain(obsolete).partition(is_old);
+    let mut removal = Removal::new(context, &old, dry_run);
+    removal.report.recent_versions = recent.len() as u64;
+    removal.run(&[Space::Backup], named_content(context, None)).await
+}
+
+pub(crate) async fn purged(
+    context: &Context,
+    name: Option<&RefName>,
+    ids: &BTreeSet<ObjectId>,
+    dry_run: bool,
+) -> Result<OriginRemoval, Failure> {
+    let mut entries = context.manifest.all().await?;
+    entries.retain(|entry| {
+        let is_own = entry.cluster == context.cluster;
+        let is_put_again =
+            !dry_run && is_own && versions::current(&context.core, &entry.name) == Some(entry.value());
+        !is_put_again
+            && (is_own && Some(&entry.name) == name
+                || (is_own || entry.is_released()) && ids.contains(&entry.id))
+    });
+    if !dry_run {
+        versions::release(context, entries.iter().filter(|entry| !entry.is_released()).cloned().collect())
+            .await?;
+    }
+    let mut removal = Removal::new(context, &entries, dry_run);
+    let mut named = named_content(context, name);
+    for id in ids {
+        named.remove(&id.blob);
+        removal.roots.insert(id.blob);
+        removal.candidates.insert(id.blob);
+        if id.kind == ObjectKind::Tree {
+            removal.candidates.extend(
+                objects::stored_tree(context, Space::Permanent, id.blob).await?.iter().map(|part| part.blob),
+            );
+        }
+    }
+    removal.run(&Space::ALL, named).await
+}
+
+/// Returns the content that the names of this cluster keep. Nodes may rely on the origin as its only copy.
+fn named_content(context: &Context, except: Option<&RefName>) -> HashMap<BlobId, RefName> {
+    let core = &context.core;
+    let names = Vec::from_iter(core.names.refs().iter_live().map(|state| state.name().clone()));
+    let mut named = HashMap::new();
+    for name in names.iter().filter(|name| !is_internal(name.as_str()) && Some(*name) != except) {
+        let mut kept = versions::kept(core, name);
+        kept.truncate(if core.retention.history.rule(name).is_some() { usize::MAX } else { 1 });
+        for id in kept.iter().filter_map(|value| value.id) {
+            let links = core.replication.links_to(id.blob);
+            named
+                .extend(links.iter().map(|link| link.base).chain([id.blob]).map(|blob| (blob, name.clone())));
+        }
+    }
+    named
+}
+
+struct Removal<'a> {
+    context: &'a Context,
+    dry_run: bool,
+    /// The entries to remove, by the keys of their records.
+    doomed: BTreeMap<String, Entry>,
+    /// The blobs to delete unless something needs them, and the ids among them.
+    candidates: BTreeSet<BlobId>,
+    roots: BTreeSet<BlobId>,
+    /// The keys of the records whose objects were spared.
+    seen: BTreeSet<String>,
+    kept_for: BTreeSet<String>,
+    report: OriginRemoval,
+}
+
+impl<'a> Removal<'a> {
+    fn new(context: &'a Context, doomed: &[Entry], dry_run: bool) -> Self {
+        Self {
+            context,
+            dry_run,
+            doomed: doomed.iter().map(|entry| (entry.key(RECORD), entry.clone())).collect(),
+            candidates: BTreeSet::new(),
+            roots: doomed.iter().map(|entry| entry.id.blob).collect(),
+            seen: BTreeSet::new(),
+            kept_for: BTreeSet::new(),
+            report: OriginRemoval::default(),
+        }
+    }
+
+    async fn run(
+        mut self,
+        spaces: &[Space],
+        named: HashMap<BlobId, RefName>,
+    ) -> Result<OriginRemoval, Failure> {
+        let context = self.context;
+        let contents =
+            for_all(Vec::from_iter(self.doomed.values()), |entry| contents(context, entry)).await?;
+        self.candidates.extend(contents.iter().flatten());
+        self.spare_recorded().await?;
+        // An entry stays while a name relies on it, so that a later run still finds its objects.
+        for (key, blobs) in Vec::from_iter(self.doomed.keys().cloned()).into_iter().zip(contents) {
+            let id = self.doomed[&key].id.blob;
+            if let Some(name) = named.get(&id).filter(|_| self.candidates.contains(&id)) {
+                self.spare(name, blobs);
+                self.doomed.remove(&key);
+            } else if blobs.iter().any(|blob| named.contains_key(blob) && self.candidates.contains(blob)) {
+                self.doomed.remove(&key);
+                self.seen.insert(key);
+            }
+        }
+        named.iter().for_each(|(blob, name)| self.spare(name, [*blob]));
+        if spaces.contains(&Space::Permanent) {
+            self.spare_permanent_trees().await?;
+        }
+        // Tables go last, so that an interrupted purge can find the other blobs again.
+        let (roots, parts): (Vec<BlobId>, Vec<BlobId>) =
+            self.candidates.iter().partition(|blob| self.roots.contains(blob));
+        for batch in parts.chunks(OBJECTS_PER_LOCK).chain(roots.chunks(OBJECTS_PER_LOCK)) {
+            if self.dry_run {
+                self.delete(spaces, batch).await?;
+            } else {
+                let deleted = context
+                    .locks
+                    .hold(&batch.iter().copied().map(Hex).collect(), self.delete(spaces, batch))
+                    .await?;
+                deleted.ok_or_else(|| {
+                    Failure::unavailable(
+                        "the origin was too slow, so only some objects are deleted: repeat the command",
+                    )
+                })?;
+            }
+        }
+        if !self.dry_run && !self.doomed.is_empty() {
+            let mut entries = context.manifest.all().await?;
+            entries.retain(|entry| self.doomed.contains_key(&entry.key(RECORD)));
+            for_all(entries, |entry| async move { context.manifest.remove(&entry).await }).await?;
+        }
+        let versions = self.doomed.values().map(|entry| label(context, entry)).collect();
+        Ok(OriginRemoval { versions, kept_for: self.kept_for.into_iter().collect(), ..self.report })
+    }
+
+    fn spare(&mut self, user: &impl ToString, blobs: impl IntoIterator<Item = BlobId>) {
+        if blobs.into_iter().filter(|blob| self.candidates.remove(blob)).count() > 0 {
+            self.kept_for.insert(user.to_string());
+        }
+    }
+
+    /// Spares the objects of all other entries of all clusters, also of those that are still being written.
+    async fn spare_recorded(&mut self) -> Result<(), Failure> {
+        let context = self.context;
+        let mut entries =
+            if self.candidates.is_empty() { Vec::new() } else { context.manifest.all().await? };
+        entries.retain(|entry| {
+            !self.doomed.contains_key(&entry.key(RECORD)) && self.seen.insert(entry.key(RECORD))
+        });
+        let this = &Mutex::new(self);
+        let spare = |entry: Entry| async move {
+            let blobs = contents(context, &entry).await?;
+            this.lock().spare(&label(context, &entry), blobs);
+            Ok(())
+        };
+        for_all(entries, spare).await.map(drop)
+    }
+
+    /// Spares the files of the other directories of `velo put --origin`. Only their first bytes reveal their tables.
+    async fn spare_permanent_trees(&mut self) -> Result<(), Failure> {
+        let context = self.context;
+        let listed = context.origin.storage.list(Space::Permanent.prefix()).await?;
+        let mut stored = Vec::from_iter(listed.iter().filter_map(|object| {
+            Some((BlobId::from_hex(object.key.rsplit('/').next()?).ok()?, object.size_bytes))
+        }));
+        let is_affected = stored.iter().any(|(blob, _)| self.candidates.contains(blob));
+        stored.retain(|(blob, size_bytes)| {
+            is_affected
+                && !self.candidates.contains(blob)
+                && (TABLE_MAGIC.len() as u64..=MAX_TABLE_BYTES).contains(size_bytes)
+        });
+        let this = &Mutex::new(self);
+        let spare = |(blob, _): (BlobId, u64)| async move {
+            let ranges = Ranges::new(
+                context.origin.storage.remote(&Space::Permanent.key(&blob)),
+                VersionCheck::Hash,
+                Arc::default(),
+            );
+            if ranges.read(0..TABLE_MAGIC.len() as u64).try_collect::<Vec<_>>().await?.concat() == TABLE_MAGIC
+            {
+                let parts = objects::stored_tree(context, Space::Permanent, blob).await?;
+                this.lock()
+                    .spare(&ObjectId { kind: ObjectKind::Tree, blob }, parts.iter().map(|part| part.blob));
+            }
+            Ok(())
+        };
+        for_all(stored, spare).await.map(drop)
+    }
+
+    /// Deletes the blobs of a batch that no record has come to need.
+    async fn delete(&mut self, spaces: &[Space], batch: &[BlobId]) -> Result<(), Failure> {
+        self.spare_recorded().await?;
+        let keys = Vec::from_iter(
+            batch
+                .iter()
+                .filter(|blob| self.candidates.contains(blob))
+                .flat_map(|blob| spaces.iter().map(|space| space.key(blob))),
+        );
+        let storage = &self.context.origin.storage;
+        let dry_run = self.dry_run;
+        let sizes = for_all(keys, |key| async move {
+            let remote = storage.remote(&key);
+            let size_bytes = match with_retries(|| remote.size()).await {
+                Err(RemoteError::NotFound(_)) => return Ok(None),
+                size_bytes => size_bytes?.unwrap_or(0),
+            };
+            if !dry_run {
+                storage.delete(&key).await?;
+            }
+            Ok(Some(size_bytes))
+        });
+        for size_bytes in sizes.await?.into_iter().flatten() {
+            self.report.objects += 1;
+            self.report.bytes += size_bytes;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the id and the objects of an entry. A damaged record stops all deletions, unless it is released.
+async fn contents(context: &Context, entry: &Entry) -> Result<Vec<BlobId>, Failure> {
+    match context.manifest.record(entry).await {
+        Err(Failure { code: FailureCode::Mismatch, .. }) if entry.is_released() => Ok(Vec::new()),
+        record => Ok(record?.blobs().chain([entry.id.blob]).collect()),
+    }
+}
+
+fn label(context: &Context, entry: &Entry) -> String {
+    if entry.cluster == context.cluster {
+        entry.label()
+    } else {
+        format!("{} of cluster {:.12}", entry.label(), entry.cluster)
+    }
+}

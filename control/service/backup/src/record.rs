@@ -1,0 +1,88 @@
+//! The documents of the manifest.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use velo_object::BlobId;
+use velo_peers::backup::BackupPolicy;
+use velo_peers::retention::{NamePattern, Rule};
+use velo_peers::versions::{Link, Name};
+
+/// An id in hexadecimal, as in the key of its object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(crate) struct Hex(pub(crate) BlobId);
+
+impl TryFrom<String> for Hex {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        BlobId::from_hex(&text).map(Self).map_err(|_| "expected 64 hexadecimal digits")
+    }
+}
+
+impl From<Hex> for String {
+    fn from(id: Hex) -> Self {
+        id.0.to_hex()
+    }
+}
+
+/// A step of the chain of an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Step {
+    base: Hex,
+    delta: Hex,
+    target: Hex,
+}
+
+impl Step {
+    pub(crate) fn of(link: &Link) -> Self {
+        Self { base: Hex(link.base), delta: Hex(link.delta), target: Hex(link.target) }
+    }
+
+    pub(crate) fn link(self) -> Link {
+        Link { base: self.base.0, delta: self.delta.0, target: self.target.0, name: Name::Own }
+    }
+}
+
+/// The content of one version.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    /// The size of each object that it needs.
+    pub(crate) objects: BTreeMap<Hex, u64>,
+    pub(crate) chain: Vec<Step>,
+}
+
+impl Record {
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = BlobId> {
+        self.objects.keys().map(|id| id.0)
+    }
+}
+
+/// The settings of a cluster that come back with its names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    pub(crate) policies: BTreeMap<NamePattern, BackupPolicy>,
+    pub(crate) rules: BTreeMap<NamePattern, Rule>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn round_trip<T: Serialize + serde::de::DeserializeOwned>(text: &str) {
+        assert_eq!(
+            serde_json::to_string(&serde_json::from_str::<T>(text).expect("valid")).expect("plain data"),
+            text
+        );
+    }
+
+    #[test]
+    fn the_documents_of_format_1_do_not_change() {
+        let record = r#"{"objects":{"ID":5},"chain":[{"base":"ID","delta":"ID","target":"ID"}]}"#;
+        round_trip::<Record>(&record.replace("ID", &"0a".repeat(32)));
+        round_trip::<Settings>(
+            r#"{"policies":{"a/*":{"ack":true}},"rules":{"a/b":{"versions":3,"age_ms":0}}}"#,
+        );
+    }
+}

@@ -1,0 +1,128 @@
+//! Brings the backup of one name up to date.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use velo_object::{Failure, FailureCode, ObjectId, SizedBlob};
+use velo_peers::refs::{RefName, Value};
+use velo_runtime::{boxed, now_ms};
+
+use crate::context::{Context, for_all};
+use crate::entry::{DAMAGED, Entry, RECORD, SAVED};
+use crate::manifest::nonce;
+use crate::{objects, versions};
+
+/// The interval at which an upload checks that its version was not removed or purged.
+const WITHDRAWAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The state that the passes for one name share.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) done_bytes: AtomicU64,
+    pub(crate) total_bytes: AtomicU64,
+    /// The earlier versions that no node had. They are not tried with each new version.
+    pub(crate) unavailable: Mutex<HashSet<ObjectId>>,
+}
+
+/// Saves the kept versions, and releases the others. A name without a policy gets only its current version saved.
+/// Returns whether nothing is left for a later pass.
+#[boxed]
+pub(crate) async fn name(context: &Context, name: &RefName, progress: &Progress) -> Result<bool, Failure> {
+    let core = &context.core;
+    let mut wanted = versions::kept(core, name);
+    wanted.truncate(if core.backup.policy(name).is_some() { usize::MAX } else { 1 });
+    let mut entries = context.own_entries(name).await?;
+    let mut result = Ok(());
+    for (age, value) in wanted.iter().enumerate() {
+        let Some(id) = value.id.filter(|id| age == 0 || !progress.unavailable.lock().contains(id)) else {
+            continue;
+        };
+        if entries.iter().any(|entry| entry.is_saved() && entry.value() == *value) {
+            continue;
+        }
+        let entry = Entry {
+            cluster: context.cluster.clone(),
+            name: name.clone(),
+            version: value.version,
+            written_ms: value.written_ms,
+            id,
+            nonce: nonce(),
+            suffixes: Vec::new(),
+        };
+        let saved = tokio::select! {
+            biased;
+            () = until_withdrawn(context, name, value) => continue,
+            saved = version(context, entry, &entries, progress) => saved,
+        };
+        match saved {
+            Ok(()) => entries = context.own_entries(name).await?,
+            Err(Failure { code: FailureCode::NotFound, .. }) if age > 0 => {
+                _ = progress.unavailable.lock().insert(id)
+            }
+            Err(failure) if failure.code == FailureCode::NotFound => result = Err(failure),
+            Err(failure) => return Err(failure),
+        }
+    }
+    if !wanted.is_empty() {
+        context.save_settings().await;
+    }
+    let mut is_finished = progress.unavailable.lock().is_empty();
+    if !versions::obsolete(core, &entries, now_ms()).is_empty() {
+        match versions::confirm(core).await {
+            Ok(time_ms) => versions::release(context, versions::obsolete(core, &entries, time_ms)).await?,
+            Err(_) => is_finished = false,
+        }
+    }
+    if entries
+        .iter()
+        .any(|entry| entry.is_saved() && entry.has(DAMAGED) && Some(&entry.value()) == wanted.first())
+    {
+        return Err(Failure::new(
+            FailureCode::Mismatch,
+            "its backup is damaged: put the content again, and run `velo backup verify`",
+        ));
+    }
+    result.map(|()| is_finished)
+}
+
+async fn until_withdrawn(context: &Context, name: &RefName, value: &Value) {
+    let retention = &context.core.retention;
+    while context.core.names.resolve_name(name).is_some()
+        && !retention.purges.purged_versions(name, &retention.history.local(name)).contains(&value.version)
+    {
+        tokio::time::sleep(WITHDRAWAL_INTERVAL).await;
+    }
+}
+
+/// Saves a version as a new entry, or finishes an earlier attempt among the `existing` entries of its name.
+#[boxed]
+pub(crate) async fn version(
+    context: &Context,
+    mut entry: Entry,
+    existing: &[Entry],
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let record = objects::describe(context, &entry.name, entry.id).await?;
+    match existing.iter().find(|other| other.value() == entry.value() && other.suffixes == [RECORD]) {
+        Some(earlier) if context.manifest.record(earlier).await.is_ok_and(|found| found == record) => {
+            entry.nonce = earlier.nonce
+        }
+        _ => context.manifest.write(&entry.key(RECORD), &record).await?,
+    }
+    progress.done_bytes.store(0, Relaxed);
+    progress.total_bytes.store(record.objects.values().sum(), Relaxed);
+    context.locks.wait(&record).await?;
+    // A damaged object can have the right size, and the new version may share it.
+    let reads = existing.iter().any(|other| other.has(DAMAGED));
+    for_all(Vec::from_iter(record.objects), |(id, size_bytes)| async move {
+        let spaces = objects::lacking_spaces(context, SizedBlob { blob: id.0, size_bytes }, reads).await?;
+        progress.done_bytes.fetch_add(if spaces.is_empty() { size_bytes } else { 0 }, Relaxed);
+        objects::write(context, spaces, id.0, &progress.done_bytes).await
+    })
+    .await?;
+    context.manifest.mark(&entry, SAVED).await?;
+    tracing::info!(name = %entry.name, version = entry.version, "backed up a version");
+    Ok(())
+}

@@ -1,0 +1,92 @@
+//! Authorises requests to a container of Azure Blob Storage.
+
+use object_store::azure::{
+    AzureAuthorizer, AzureConfigKey as Key, AzureCredentialProvider, MicrosoftAzureBuilder,
+};
+use reqwest::Response;
+use reqwest::header::{HeaderMap, HeaderValue};
+use velo_config::BucketSettings;
+
+use super::request::Request;
+use super::settings::{TokenHistory, explain, is_on, key_headers, read_secret, token_options, token_retries};
+use crate::RemoteError;
+use crate::checksum::Algorithm;
+
+/// Without a version, an anonymous request gets that of 2009, which has no versions of blobs.
+const API_VERSION: &str = "2023-11-03";
+
+pub(super) struct Azure {
+    pub(super) base_url: String,
+    pub(super) key_headers: HeaderMap,
+    account: String,
+    credentials: Option<AzureCredentialProvider>,
+    history: TokenHistory,
+}
+
+impl Azure {
+    pub(super) fn open(name: &str, settings: &BucketSettings) -> Result<Self, RemoteError> {
+        let url = &settings.url;
+        let environment = MicrosoftAzureBuilder::from_env();
+        let variable = |key| environment.get_config_value(&key);
+        let is_emulator = is_on(variable(Key::UseEmulator));
+        let own_account =
+            variable(Key::AccountName).or_else(|| is_emulator.then(|| "devstoreaccount1".to_owned()));
+        let account = settings.account.clone().or_else(|| own_account.clone());
+        let mut builder =
+            match settings.credentials_file.as_deref().map(|path| read_secret(url, path)).transpose()? {
+                Some(token) if token.contains("sig=") && token.contains('&') => {
+                    MicrosoftAzureBuilder::new().with_config(Key::SasKey, token)
+                }
+                Some(key) => MicrosoftAzureBuilder::new().with_access_key(key),
+                None => environment.clone(),
+            };
+        if let Some(account) = &account {
+            builder = builder.with_account(account);
+        }
+        let store = builder
+            .with_container_name(name)
+            .with_client_options(token_options())
+            .with_retry(token_retries())
+            .build();
+        let store = store.map_err(|error| RemoteError::unconfigured(url, &explain(url, &error)))?;
+        let general = variable(Key::Endpoint).filter(|_| account == own_account && !is_emulator);
+        let account = account.unwrap_or_default();
+        let endpoint = match settings.endpoint.clone().or(general) {
+            Some(endpoint) => endpoint,
+            None if is_emulator => {
+                let emulator = std::env::var("AZURITE_BLOB_STORAGE_URL");
+                format!(
+                    "{}/{account}",
+                    emulator.as_deref().unwrap_or("http://127.0.0.1:10000").trim_end_matches('/')
+                )
+            }
+            None if is_on(variable(Key::UseFabricEndpoint)) => {
+                format!("https://{account}.blob.fabric.microsoft.com")
+            }
+            None => format!("https://{account}.blob.core.windows.net"),
+        };
+        let is_anonymous = settings
+            .anonymous
+            .unwrap_or(settings.credentials_file.is_none() && is_on(variable(Key::SkipSignature)));
+        let names = ["x-ms-encryption-algorithm", "x-ms-encryption-key", "x-ms-encryption-key-sha256"];
+        Ok(Self {
+            base_url: format!("{}/{name}", endpoint.trim_end_matches('/')),
+            key_headers: key_headers(url, variable(Key::EncryptionKey), names, Algorithm::Sha256)?,
+            account,
+            credentials: (!is_anonymous).then(|| store.credentials().clone()),
+            history: TokenHistory::default(),
+        })
+    }
+
+    pub(super) async fn send(&self, mut request: Request) -> Result<Response, RemoteError> {
+        request.headers.insert("x-ms-version", HeaderValue::from_static(API_VERSION));
+        if let Some(credentials) = &self.credentials {
+            let credential = self.history.record(&request.url, credentials.get_credential().await)?;
+            request = request.sign(
+                |_| true,
+                |request| AzureAuthorizer::new(&credential, &self.account).try_authorize(request),
+            )?;
+        }
+        request.send().await
+    }
+}
