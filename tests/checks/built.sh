@@ -44,11 +44,12 @@ python_client() {
   home=$(tests/tools/python "client${VELO_FULL:+-full}" -r $requirements.txt ${VELO_FULL:+-r $requirements-full.txt}) ||
     { skip "the Python package: the packages of $requirements.txt cannot be installed"; return 0; }
   export PATH=$home/bin:$PATH RUFF_NO_CACHE=true
-  ruff check --quiet --config control/python/pyproject.toml --ignore D benches/src control/commands/env/src &&
+  ruff check --quiet --config control/python/pyproject.toml --ignore D benches/src control/commands/env/src tests/clouds &&
     ruff check --quiet --config control/python/pyproject.toml --ignore D,ANN tests/openapi &&
-    ruff format --quiet --check --config control/python/pyproject.toml benches/src control/commands/env/src tests/openapi &&
+    ruff format --quiet --check --config control/python/pyproject.toml benches/src control/commands/env/src tests/openapi tests/clouds &&
     mypy --no-error-summary --strict --ignore-missing-imports --cache-dir "$home/mypy-scripts" \
-      benches/src/fabrics/engines.py benches/src/memory/weights.py benches/src/engine/*.py control/commands/env/src/python/extract.py || return
+      benches/src/fabrics/engines.py benches/src/memory/weights.py benches/src/engine/*.py control/commands/env/src/python/extract.py \
+      tests/clouds/*.py || return
   cd control/python && ruff check --quiet . && ruff format --quiet --check . &&
     mypy --no-error-summary --cache-dir "$home/mypy-package" || return
   PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo timeout --kill-after=10 1500 \
@@ -71,5 +72,8 @@ checker() {
 }
 
 openapi() { tests/openapi/run "$target/debug/velo"; }
+
+# The slow cases belong to the check cloud-seeds.
+clouds() { env -u VELO_FULL tests/clouds/run "$target/debug/velo"; }
 
 readme() { tests/readme "$target/debug/velo"; }
