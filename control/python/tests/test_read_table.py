@@ -234,4 +234,6 @@ def test_read(client: str, source: str, condition: str, models: Any, tmp_path: P
         assert moved < needed / 8
     else:
         # A restart loses the ranges that were running.
-        assert moved < 1.05 * needed + (32 if condition == "restart" else 6) * MIB
+        margin = (32 if condition == "restart" else 6) * MIB
+        # The kernel reads up to two windows ahead in a mount.
+        assert moved < 1.05 * needed + margin + (8 * MIB if (client, condition) == ("mount", "slice") else 0)

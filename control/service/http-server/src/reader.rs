@@ -193,6 +193,7 @@ impl ContentReader {
         }
         let mut started = Instant::now();
         let (mut progressed_at, mut last_progress, mut delay) = (started, None, POLL_INTERVALS[0]);
+        let mut busy_at = started;
         let mut chosen = None;
         loop {
             let opened = match self.velod.open(root.blob, true).await {
@@ -234,6 +235,16 @@ impl ContentReader {
             }
             let jobs = JobList::of(&self.velod).await?;
             let id = match pending.drive(&jobs, size, *extent).await? {
+                (_, JobState::Failed(error))
+                    if error.code == ErrorCode::Full
+                        && end.is_some()
+                        && self.room_bytes().await? > PIECE_BYTES
+                        && may_get_room(&jobs, &mut busy_at)
+                        && started.elapsed() < OPEN_TIMEOUT =>
+                {
+                    tokio::time::sleep(POLL_INTERVALS[1]).await;
+                    continue;
+                }
                 (_, JobState::Failed(error)) => return Err(VelodError::Refused(error).into()),
                 (_, JobState::Cancelled) => {
                     return Err(ApiError::new(StatusCode::CONFLICT, "cancelled", "the pull was cancelled"));
@@ -331,6 +342,14 @@ impl ContentReader {
         pending.insert(root.blob, Arc::downgrade(&pending_blob));
         Ok(pending_blob)
     }
+}
+
+/// Returns whether a full store may soon have room, because other transfers are running or have just ended.
+fn may_get_room(jobs: &JobList, busy_at: &mut Instant) -> bool {
+    if jobs.jobs.iter().any(|job| job.state == JobState::Running) {
+        *busy_at = Instant::now();
+    }
+    busy_at.elapsed() < ROOM_TTL
 }
 
 fn modified(file: &File) -> Option<SystemTime> {

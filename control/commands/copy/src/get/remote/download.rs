@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::ops::Range;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use anyhow::Context as _;
@@ -18,7 +19,8 @@ use velo_context::job::Limits;
 use velo_files::cores::{Buffers, parallel_map};
 
 use velo_object::{
-    BlobId, ChainingValue, ObjectId, Outboard, OutboardBuilder, PIECE_BYTES, PieceHasher, SizedBlob, Tree,
+    BlobId, ChainingValue, ObjectId, Outboard, OutboardBuilder, PIECE_BYTES, PieceHasher, Pieces, SizedBlob,
+    Tree,
 };
 
 use super::local_pieces::LocalPieces;
@@ -65,14 +67,14 @@ pub(super) fn mismatch(blob: BlobId) -> anyhow::Error {
 }
 
 /// Divides the needed pieces of a file into requests.
-fn runs(local: &LocalPieces<'_>, ranges: Option<&[Range<u64>]>) -> Vec<Range<u64>> {
-    let size_bytes = local.pieces.size_bytes();
+fn runs(pieces: Pieces, ranges: Option<&[Range<u64>]>) -> Vec<Range<u64>> {
+    let size_bytes = pieces.size_bytes();
     let is_needed = |piece: Range<u64>| {
         let overlaps = |range: &Range<u64>| range.start < piece.end && piece.start < range.end;
         ranges.is_none_or(|ranges| ranges.iter().any(overlaps))
     };
     let mut runs = Vec::<Range<u64>>::new();
-    for index in (0..size_bytes.div_ceil(PIECE_BYTES)).filter(|index| is_needed(local.pieces.range(*index))) {
+    for index in (0..size_bytes.div_ceil(PIECE_BYTES)).filter(|index| is_needed(pieces.range(*index))) {
         match runs.last_mut() {
             Some(run) if run.end == index && index - run.start < PIECES_PER_REQUEST => run.end += 1,
             _ => runs.push(index..index + 1),
@@ -158,27 +160,36 @@ impl<'a> Download<'a> {
     /// Completes and verifies files. One that does not match its id is emptied.
     pub(super) fn files(&self, targets: &[Target<'_>], step: Step<'_>) -> anyhow::Result<()> {
         let buffers = Buffers::default();
-        let prepare = |_: &mut [u8], index: u64| {
-            let Target { content, file, old, .. } = targets[index as usize];
-            anyhow::Ok(LocalPieces::new(content.size_bytes, (file, old), self.outboard(content)?)?)
+        // The request for an outboard can start the node's fetch, so it waits for the file's turn. A small store
+        // would otherwise evict the file before it is read.
+        let locals = Vec::from_iter(targets.iter().map(|_| parking_lot::Mutex::new(None)));
+        let local = |index: usize| {
+            let Target { content, file, old, .. } = targets[index];
+            let mut slot = locals[index].lock();
+            let local = match slot.take() {
+                Some(local) => local,
+                None => Arc::new(LocalPieces::new(content.size_bytes, (file, old), self.outboard(content)?)?),
+            };
+            anyhow::Ok(Arc::clone(slot.insert(local)))
         };
-        let mut locals = parallel_map(targets.len() as u64, MAX_CONNECTIONS, &buffers, &prepare)?;
-        locals.sort_by_key(|(index, _)| *index);
-        let locals = Vec::from_iter(locals.into_iter().map(|(_, local)| local));
-        // Without an outboard, only the whole file can be verified.
-        let ranges = |file: usize| targets[file].ranges.filter(|_| locals[file].outboard.is_some());
-        let runs_of = |file: usize| runs(&locals[file], ranges(file)).into_iter().map(move |run| (file, run));
-        let runs = Vec::from_iter((0..targets.len()).flat_map(runs_of));
+        let mut requests = Vec::new();
+        for (file, target) in targets.iter().enumerate() {
+            // Without an outboard, only the whole file can be verified.
+            let is_partial = target.ranges.is_some() && local(file)?.outboard.is_some();
+            let runs = runs(Pieces::new(target.content.size_bytes), target.ranges.filter(|_| is_partial));
+            requests.extend(runs.into_iter().map(|run| (file, run)));
+        }
         let job = |buffer: &mut [u8], index: u64| {
-            let (file, run) = &runs[index as usize];
-            self.complete_run((targets[*file].content.blob, &locals[*file]), run.clone(), buffer, step)
+            let (file, run) = &requests[index as usize];
+            self.complete_run((targets[*file].content.blob, &*local(*file)?), run.clone(), buffer, step)
         };
         let mut values = vec![Vec::new(); targets.len()];
-        for (index, run_values) in parallel_map(runs.len() as u64, MAX_CONNECTIONS, &buffers, &job)? {
-            let (file, run) = &runs[index as usize];
+        for (index, run_values) in parallel_map(requests.len() as u64, MAX_CONNECTIONS, &buffers, &job)? {
+            let (file, run) = &requests[index as usize];
             values[*file].extend(run.clone().zip(run_values));
         }
-        for ((target, local), values) in targets.iter().zip(&locals).zip(values) {
+        for (file, (target, values)) in targets.iter().zip(values).enumerate() {
+            let local = local(file)?;
             if local.outboard.is_none() && merge(target.content.size_bytes, &values) != target.content.blob {
                 target.file.set_len(0)?;
                 if !local.is_resumed {
