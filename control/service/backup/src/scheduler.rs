@@ -29,7 +29,7 @@ pub(crate) fn covered_names(core: &Core) -> BTreeMap<RefName, Value> {
     for pattern in patterns {
         let text = pattern.to_string();
         let refs = core.names.refs();
-        let states = refs.with_prefix(text.trim_end_matches('*'));
+        let states = refs.all_with_prefix(text.trim_end_matches('*'));
         let covered =
             states.filter(|state| pattern.covers(state.name()) && BackupPolicy::can_cover(state.name()));
         names.extend(covered.map(|state| (state.name().clone(), state.current.value().clone())));

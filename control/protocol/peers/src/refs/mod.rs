@@ -268,13 +268,15 @@ impl Refs {
 
     /// Returns the live names with this prefix, in order.
     pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RefState> {
-        // `0` is the first character that a part of a name may begin with.
-        let first = format!("{prefix}0").parse::<RefName>().ok();
-        let state = first.map(|first| self.entries.range(first..)).into_iter().flatten();
-        let state = state.map(|(_, entry)| &entry.state);
-        state
-            .take_while(move |state| state.current.record.name.as_str().starts_with(prefix))
-            .filter(|state| state.is_live())
+        self.all_with_prefix(prefix).filter(|state| state.is_live())
+    }
+
+    /// Like [`Self::with_prefix`], with the removed names.
+    pub fn all_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RefState> {
+        self.entries
+            .range(RefName::bound(prefix)..)
+            .map(|(_, entry)| &entry.state)
+            .take_while(move |state| state.name().as_str().starts_with(prefix))
     }
 
     /// Checks the preconditions of a change.

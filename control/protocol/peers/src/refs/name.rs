@@ -23,6 +23,11 @@ pub struct NameError {
 pub struct RefName(String);
 
 impl RefName {
+    /// Returns the start of a range of names. It need not be a valid name.
+    pub(super) fn bound(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+
     /// The text.
     pub fn as_str(&self) -> &str {
         &self.0
