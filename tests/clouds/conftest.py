@@ -13,7 +13,7 @@ from typing import Callable
 import pytest
 from clients import Node, new_cluster
 from comparison import Comparison
-from services import S3, Azure, Cloud, Files, Google
+from services import BUCKET, S3, Azure, Cloud, Files, Google
 
 SCHEMES = ("s3", "az", "gs")
 
@@ -66,7 +66,9 @@ def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Cloud
 
 @pytest.fixture(scope="session")
 def node(clouds: dict[str, Cloud]) -> Iterator[Node]:
-    with new_cluster({name: value for cloud in clouds.values() for name, value in cloud.environment.items()}) as node:
+    environment = {name: value for cloud in clouds.values() for name, value in cloud.environment.items()}
+    # rclone checks ETags by default.
+    with new_cluster(environment, f'buckets = ["s3://{BUCKET}?check_etag=true"]') as node:
         yield node
 
 

@@ -228,7 +228,7 @@ pub fn azure() -> Option<Service> {
     Some(Service::start(|port| {
         let mut command = Command::new("node");
         command.arg(&program).args(["--blobHost", "127.0.0.1", "--blobPort", &port.to_string()]);
-        command.args(["--inMemoryPersistence", "--skipApiVersionCheck", "--silent"]);
+        command.args(["--inMemoryPersistence", "--skipApiVersionCheck", "--silent", "--disableTelemetry"]);
         command
     }))
 }

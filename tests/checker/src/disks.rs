@@ -30,7 +30,7 @@ pub struct Disks {
     stores: BTreeMap<NodeIndex, BTreeMap<BlobId, BlobStat>>,
     /// The bases and deltas that produce each image, from all chains that any node has pinned.
     recipes: BTreeMap<BlobId, BTreeSet<(BlobId, BlobId)>>,
-    origin: BTreeSet<BlobId>,
+    pub origin: BTreeSet<BlobId>,
 }
 
 impl Disks {
@@ -128,7 +128,22 @@ impl Disks {
     }
 
     pub fn is_in_origin(&self, content: &Content) -> bool {
-        content.blobs.iter().all(|blob| self.origin.contains(blob))
+        content.blobs.iter().all(|&blob| self.produces(&self.origin, blob))
+    }
+
+    /// Returns whether some blobs include this one, or a chain that produces it.
+    pub fn produces(&self, blobs: &BTreeSet<BlobId>, blob: BlobId) -> bool {
+        let mut seen = BTreeSet::from([blob]);
+        let mut pending = vec![blob];
+        while let Some(image) = pending.pop() {
+            let recipes = self.recipes.get(&image).into_iter().flatten();
+            pending.extend(
+                recipes
+                    .filter(|(base, delta)| blobs.contains(delta) && seen.insert(*base))
+                    .map(|(base, _)| base),
+            );
+        }
+        !seen.is_disjoint(blobs)
     }
 
     pub fn has_complete_copy(&self, content: &Content) -> bool {

@@ -62,7 +62,8 @@ fn main() -> Result<ExitCode> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn run_processes(seed: u64, is_live: bool) -> Result<Report> {
-    let mut world = Processes::new(PROCESSES.max_nodes)?;
+    // One more node restores the backup.
+    let mut world = Processes::new(PROCESSES.max_nodes + 1)?;
     let report = run::run(&mut world, seed, &PROCESSES, is_live).await;
     if std::env::var_os("VELO_LOG").is_some() {
         world.print_logs();

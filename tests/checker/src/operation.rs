@@ -239,6 +239,15 @@ pub enum Operation {
         item: Item,
         blob: usize,
     },
+    /// `velo backup add`.
+    BackUp {
+        node: NodeIndex,
+        names: Name,
+    },
+    /// `velo backup prune --older-than 0s`.
+    PruneBackup(NodeIndex),
+    /// `velo backup verify`.
+    VerifyBackup(NodeIndex),
     Wait(Duration),
     /// Ends all faults, and waits for everything that is promised to happen eventually.
     Settle,

@@ -59,7 +59,17 @@ pub fn claims(model: &Model, occasion: Option<Promise>) -> Vec<Verdict> {
         let kind = format!("{} loses {loss}", variant_name(&claim.owner));
         promise.requires(false, kind, || format!("{claim:?}, but {}", model.describe(claim.item)))
     };
-    model.claims.iter().map(check).collect()
+    let saved = model.backup.saved.iter().map(|&(name, item)| saved_version(model, name, item));
+    model.claims.iter().map(check).chain(saved).collect()
+}
+
+/// Checks that the origin has a saved version, except for the blobs that have expired there.
+pub fn saved_version(model: &Model, name: &str, item: Item) -> Verdict {
+    let blobs = &model.disks.origin | &model.backup.expired;
+    let is_complete = model.catalog[item].blobs.iter().all(|&blob| model.disks.produces(&blobs, blob));
+    Promise::Backup.requires(is_complete, "a saved version is incomplete", || {
+        format!("{name}: {}", model.describe(item))
+    })
 }
 
 /// Checks that the `current` versions which had a complete copy `before` an action still have one.

@@ -18,6 +18,7 @@ pub enum Promise {
     Faults,
     Progress,
     Space,
+    Backup,
 }
 
 impl fmt::Display for Promise {
@@ -54,7 +55,7 @@ pub struct Violation {
 pub struct Counts {
     /// The successes and the attempts of each operation.
     operations: BTreeMap<String, [u64; 2]>,
-    checks: [u64; Promise::Space as usize],
+    checks: [u64; Promise::Backup as usize],
 }
 
 impl Counts {

@@ -308,3 +308,22 @@ fn requests_can_be_anonymous_or_paid_by_the_requester() {
         }
     }
 }
+
+#[test]
+fn each_bucket_has_its_own_endpoint_region_and_keys() {
+    let general = ScriptedBucket::accepting("general");
+    let special = ScriptedBucket::accepting("team");
+    let home = tempfile::tempdir().expect("a directory");
+    let keys = home.path().join("credentials");
+    std::fs::write(&keys, "[team]\naws_access_key_id = team\naws_secret_access_key = secret\n")
+        .expect("a file");
+    let mut settings = general.settings("general");
+    settings.extra +=
+        &format!("buckets = ['s3://bucket2?endpoint={}&region=eu-north-1&profile=team']\n", special.url);
+    settings.environment.push(("AWS_SHARED_CREDENTIALS_FILE", text(&keys).to_owned()));
+    let cluster = Cluster::start_with(1, &settings);
+    assert_gets_model(&cluster.nodes[0], "s3://bucket2/model/");
+    assert!(general.take_requests().is_empty());
+    assert_gets_model(&cluster.nodes[0], "s3://bucket/model/");
+    assert!(special.take_requests().iter().all(|request| request.signer() == Some(("team", "eu-north-1"))));
+}

@@ -43,7 +43,7 @@ fn names(directory: &Path) -> Vec<std::ffi::OsString> {
 }
 
 #[test]
-fn the_limit_counts_only_selected_files() {
+fn a_long_listing_is_filtered_to_its_end() {
     let cluster = start(|request| {
         let page: u32 =
             parameter(request, "continuation-token").map_or(0, |token| token.parse().expect("a page"));
@@ -62,8 +62,21 @@ fn the_limit_counts_only_selected_files() {
     fs::write(dest.join("2"), "model/2").expect("a file");
     node.ok(&["get", "s3://bucket/model/", text(&dest), "--include", "0", "--include", "2", "--delete"]);
     assert_eq!(names(&dest), ["0", "2"]);
-    let (_, message) = failure(node, "s3://bucket/model/");
-    assert!(message.contains("more than 100000 files"), "{message}");
+}
+
+#[test]
+fn an_endless_listing_stops_at_the_limit() {
+    if !velo_tests::full() {
+        return;
+    }
+    let cluster = start(|request| {
+        let page: u32 =
+            parameter(request, "continuation-token").map_or(0, |token| token.parse().expect("a page"));
+        (0..1000).map(|number| entry(&format!("{page:05}{number:03}"))).collect::<String>()
+            + &next_token(page + 1)
+    });
+    let (_, message) = failure(&cluster.nodes[0], "s3://bucket/model/");
+    assert!(message.contains("more than 2000000 files"), "{message}");
 }
 
 #[test]

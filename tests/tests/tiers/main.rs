@@ -1,5 +1,6 @@
 //! Sources other than members: the shared cache, the origin, and URLs.
 
+mod backup;
 mod buckets;
 mod builds;
 mod cache;
@@ -13,6 +14,7 @@ mod failing_origin;
 mod imports;
 mod listings;
 mod origin;
+mod outages;
 mod packages;
 mod refusals;
 mod scripted_bucket;

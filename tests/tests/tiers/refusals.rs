@@ -45,7 +45,7 @@ fn reads_and_listings_of_all_clouds_wait_for_a_busy_server() {
         let mut attempts = attempts.lock();
         let count = attempts.entry(request.target.clone()).or_default();
         *count += 1;
-        // Five refusals exhaust the retries of `object_store`.
+        // Each page has its own retries.
         let refusals = if request.target.contains("=page2") { 5 } else { 1 };
         (*count <= refusals).then(|| Response::error(503, "SlowDown"))
     });

@@ -61,8 +61,10 @@ impl Generator {
     pub fn new(seed: u64, scale: &'static Scale) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let kinds = choose_kinds(&mut rng);
-        let settings =
-            kinds.iter().map(|(kind, _)| *kind).filter(|kind| matches!(kind, Kind::Keep | Kind::Follow));
+        let settings = kinds
+            .iter()
+            .map(|(kind, _)| *kind)
+            .filter(|kind| matches!(kind, Kind::Keep | Kind::Follow | Kind::Backup));
         let mut agenda = VecDeque::from_iter(settings);
         agenda.extend((0..scale.steps).map(|_| weighted(&mut rng, &kinds)));
         Self {
@@ -126,7 +128,7 @@ impl Generator {
             zone: format!("z{zone}"),
             is_short_lived: self.short_lived_share == 1.0 || node >= 2 && self.chance(self.short_lived_share),
             capacity_bytes: if is_small { 16 * self.scale.large_file_bytes as u64 } else { AMPLE_BYTES },
-            has_origin: self.has(Kind::Origin),
+            has_origin: self.has(Kind::Origin) || self.has(Kind::Backup),
         }
     }
 
@@ -164,6 +166,11 @@ impl Generator {
                     blob: self.rng.random_range(0..model.catalog[item].blobs.len()),
                 }
             }
+            Kind::Backup if !model.backup.is_used || self.chance(0.2) => {
+                Operation::BackUp { node, names: self.pattern(model) }
+            }
+            Kind::Backup if self.chance(0.3) => Operation::VerifyBackup(node),
+            Kind::Backup => Operation::PruneBackup(node),
             Kind::Retire => Operation::Retire { node, revokes: flag },
             Kind::LoseDisk => Operation::LoseDisk { node, revokes: flag },
             Kind::Outage => match self.pick(&fleet.select(|member| !member.is_up)) {

@@ -56,8 +56,20 @@ pub struct Claim {
     pub place: Place,
 }
 
+/// The backup in the origin.
+#[derive(Default)]
+pub struct Backup {
+    /// Whether any policy was attempted.
+    pub is_used: bool,
+    /// The versions that were reported as saved, and that their names have surely kept since.
+    pub saved: BTreeSet<(Name, Item)>,
+    /// The blobs that a lifecycle rule has deleted.
+    pub expired: BTreeSet<velo_object::BlobId>,
+}
+
 #[derive(Default)]
 pub struct Model {
+    pub backup: Backup,
     pub catalog: Catalog,
     pub fleet: Fleet,
     pub disks: Disks,
@@ -139,6 +151,9 @@ impl Model {
             }
         }
         self.claims.retain(|claim| !self.doomed.contains(&claim.item));
+        self.backup
+            .saved
+            .retain(|&(name, item)| !self.doomed.contains(&item) && self.names.keeps(name, item, now_ms));
         self.version_policies.retain(|&(item, name, _)| {
             !self.doomed.contains(&item) && self.names.is_safe_from_rules(name, item, now_ms)
         });

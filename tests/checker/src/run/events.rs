@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::sleep;
 use velo_api::VoterView;
 
-use super::Run;
+use super::{Run, backup};
 use crate::content::Item;
 use crate::disks::{Presence, files_below};
 use crate::operation::{Action, Call, Operation};
@@ -83,6 +83,9 @@ impl<W: World> Run<'_, W> {
                 self.model.fleet.is_origin_down = true;
             }
             Operation::ExpireInOrigin { item, blob } => self.expire_in_origin(item, blob)?,
+            Operation::BackUp { node, names } => return Ok(backup::add(self, node, names).await),
+            Operation::PruneBackup(node) => return Ok(backup::prune(self.api(node)).await.is_ok()),
+            Operation::VerifyBackup(node) => return Ok(backup::verify(self, node).await.is_ok()),
             Operation::Wait(duration) => sleep(duration).await,
             Operation::Settle if self.is_settled => {}
             Operation::Settle => self.settle().await?,
@@ -145,14 +148,23 @@ impl<W: World> Run<'_, W> {
 
     fn expire_in_origin(&mut self, item: Item, index: usize) -> Result<()> {
         let blob = self.model.catalog[item].blobs[index];
+        self.model.backup.expired.insert(blob);
+        let files = files_below(&self.origin_files());
+        files.iter().filter(|path| path.ends_with(blob.to_hex())).try_for_each(fs::remove_file)?;
+        self.excuse_origin_losses();
+        Ok(())
+    }
+
+    /// Records the copies that the origin has lost since it was last read.
+    fn excuse_origin_losses(&mut self) {
+        let before = self.model.disks.clone();
+        self.model.disks.read_origin(&self.origin_files());
         for item in self.model.catalog.items() {
             let content = &self.model.catalog[item];
-            if content.blobs.contains(&blob) && self.model.disks.is_in_origin(content) {
+            if before.is_in_origin(content) && !self.model.disks.is_in_origin(content) {
                 self.model.excuse_origin(item);
             }
         }
-        let files = files_below(&self.origin_files());
-        Ok(files.iter().filter(|path| path.ends_with(blob.to_hex())).try_for_each(fs::remove_file)?)
     }
 
     async fn start(&mut self, node: NodeIndex) -> Result<()> {

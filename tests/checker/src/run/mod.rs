@@ -1,5 +1,6 @@
 //! Runs one seed: performs each operation in the world, applies it to the model, and consults the oracle.
 
+mod backup;
 mod calls;
 mod events;
 mod settle;
@@ -65,7 +66,8 @@ impl<W: World> Run<'_, W> {
             }
         }
         self.step(Operation::Settle).await?;
-        self.read_everything().await
+        self.read_everything().await?;
+        Box::pin(backup::lose_and_restore_cluster(self)).await
     }
 
     async fn install(&mut self) -> Result<()> {

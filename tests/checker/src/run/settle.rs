@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use velo_api::{PeerState, PeerView, RefView, ReplicationView, RetentionView, RolloutPolicyView, VoterView};
 
-use super::Run;
+use super::{Run, backup};
 use crate::client::api::{Api, retry};
 use crate::client::bucket::{Bucket, has_etag};
 use crate::content::Shape;
@@ -142,6 +142,7 @@ impl<W: World> Run<'_, W> {
             let mut verdicts = oracle::repair(&self.model, self.world.now_ms());
             verdicts.extend(oracle::release(&self.model, started_ms));
             verdicts.extend(oracle::erasure(&self.model, self.world));
+            verdicts.extend(backup::goals(self).await?);
             let is_met = verdicts
                 .iter()
                 .flat_map(|verdict| &verdict.failure)

@@ -1,0 +1,319 @@
+//! The backup of names in the origin, and their restore into a new cluster.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use velo_tests::content::{assert_same, listing, many_files, random_file, same_file};
+use velo_tests::repository::{Author, assert_same_repository, git};
+use velo_tests::{Cluster, Node, Settings, bucket, text, wait_until};
+
+/// An origin and the sources of its content. They outlast the clusters.
+struct Site(tempfile::TempDir);
+
+impl Site {
+    fn new() -> Self {
+        let site = Self(tempfile::tempdir().expect("a directory"));
+        fs::create_dir(site.path("origin")).expect("a directory");
+        site
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn cluster(&self, nodes: usize) -> Cluster {
+        let mut settings = bucket::settings();
+        settings.extra += &format!(
+            "[repositories]\nlisten = '127.0.0.1:0'\n[origin]\nurl = 'file://{}'\n",
+            self.path("origin").display()
+        );
+        Cluster::start_with(nodes, &settings)
+    }
+
+    /// Returns a directory with files of its own, and one that all models share.
+    fn model(&self, seed: u64) -> PathBuf {
+        let dir = self.path(&format!("model{seed}"));
+        if !dir.exists() {
+            many_files(&dir, seed, 5, 1000);
+            random_file(&dir.join("own"), seed, 1_500_000);
+            random_file(&dir.join("shared"), u64::MAX, 1_500_000);
+        }
+        dir
+    }
+
+    fn put(&self, node: &Node, name: &str, seed: u64) {
+        node.ok(&["put", text(&self.model(seed)), "--name", name]);
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        let origin = self.path("origin");
+        listing(&origin).into_keys().map(|path| origin.join(path)).filter(|path| path.is_file()).collect()
+    }
+
+    fn image(&self, version: u64) -> PathBuf {
+        self.path(&format!("image{version}"))
+    }
+
+    /// Puts three versions of the name `vm`, of which two are deltas.
+    fn put_images(&self, node: &Node) {
+        random_file(&self.image(1), 1, 8 << 20);
+        node.ok(&["vm", "put", text(&self.image(1)), "--name", "vm"]);
+        for version in 2..=3 {
+            fs::copy(self.image(version - 1), self.image(version)).expect("a copy");
+            overwrite(&self.image(version), version << 20);
+            node.ok(&["vm", "put", text(&self.image(version)), "--base", "vm", "--name", "vm"]);
+        }
+    }
+
+    /// Finds the object with a file of a model.
+    fn object(&self, seed: u64, file: &str) -> Option<PathBuf> {
+        self.object_of(&self.model(seed).join(file))
+    }
+
+    fn object_of(&self, file: &Path) -> Option<PathBuf> {
+        let id = velo_object::BlobId::of(&fs::read(file).expect("a file"));
+        self.files().into_iter().find(|path| path.ends_with(id.to_hex()))
+    }
+}
+
+fn assert_gets(node: &Node, what: &str, expected: &Path) {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let dest = scratch.path().join("copy");
+    node.ok(&["get", what, text(&dest)]);
+    if expected.is_dir() {
+        assert_same(expected, &dest);
+    } else {
+        assert!(same_file(expected, &dest), "{what}");
+    }
+}
+
+fn status(node: &Node, name: &str) -> Value {
+    node.json(&["backup", "status", name])["names"][0].clone()
+}
+
+fn saved_versions(node: &Node, name: &str) -> Vec<u64> {
+    status(node, name)["saved"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|saved| saved["version"].as_u64())
+        .collect()
+}
+
+fn prune(node: &Node) {
+    node.ok(&["backup", "prune", "--older-than", "0s"]);
+}
+
+fn overwrite(path: &Path, offset: u64) {
+    fs::File::options()
+        .write(true)
+        .open(path)
+        .and_then(|file| file.write_all_at(b"other bytes", offset))
+        .expect("a file");
+}
+
+#[test]
+fn a_lost_cluster_comes_back_with_every_saved_version() {
+    const MODELS: u64 = 13;
+    let site = Site::new();
+    let mut author = Author::new(&site.path("code.git"), 1);
+    let mut lost = site.cluster(3);
+    let [a, b, c] = &lost.nodes[..] else { unreachable!() };
+    a.ok(&["backup", "add", "*"]);
+    a.ok(&["ref", "keep", "models/", "--versions", "20"]);
+    (1..=MODELS).for_each(|version| site.put(a, "models/m", version));
+    site.put_images(b);
+    let uploads = [("runs/a:v1/small", vec![1; 100]), ("runs/a:v1/large", vec![2; 3 << 20])];
+    uploads.iter().for_each(|(key, content)| bucket::put(c, key, content));
+    author.write("main", 60);
+    c.ok(&["repo", "add", text(author.dir()), "--name", "team/code"]);
+    c.ok(&["backup", "wait", "runs/a:v1"]);
+    lost.wait_for_names("");
+    a.ok(&["backup", "wait"]);
+    assert_eq!(saved_versions(b, "models/m"), Vec::from_iter((1..=MODELS).rev()));
+    assert_eq!(saved_versions(c, "vm"), [3, 2, 1]);
+    let secrets = [a.token(), bucket::WRITE_KEYS.1.to_owned(), "PRIVATE KEY".to_owned()];
+    lost.nodes.iter_mut().for_each(Node::kill);
+    drop(lost);
+
+    let objects = Vec::from_iter(site.files().iter().map(|path| fs::read(path).expect("a file")));
+    assert_eq!(
+        objects.iter().filter(|bytes| bytes.len() == 8 << 20).count(),
+        1,
+        "the later images are deltas"
+    );
+    for text in
+        objects.iter().filter(|bytes| bytes.len() < 1 << 20).map(|bytes| String::from_utf8_lossy(bytes))
+    {
+        assert!(!secrets.iter().any(|secret| text.contains(secret)));
+    }
+
+    let new = site.cluster(2);
+    let [a, b] = &new.nodes[..] else { unreachable!() };
+    a.ok(&["backup", "restore", "--dry-run"]);
+    assert_eq!(a.json(&["ref", "ls"])["refs"], serde_json::json!([]));
+    a.ok(&["backup", "restore"]);
+    assert!(a.metric("velo_control_origin_read_bytes_total") < 1 << 20, "content arrives on demand");
+    new.wait_for_names("");
+    (1..=MODELS).for_each(|version| assert_gets(b, &format!("models/m@{version}"), &site.model(version)));
+    (1..=3).rev().for_each(|version| assert_gets(b, &format!("vm@{version}"), &site.image(version)));
+    uploads.iter().for_each(|(key, content)| assert!(bucket::get(b, key).as_ref() == Some(content), "{key}"));
+    let url = format!("http://velo:{}@{}/team/code.git", b.token(), b.git().expect("an endpoint"));
+    git(site.0.path(), &["clone", "--quiet", "--mirror", &url, "clone.git"]);
+    assert_same_repository(author.dir(), &site.path("clone.git"));
+
+    // The policy is back too, and a repeated restore undoes nothing.
+    site.put(b, "models/m", MODELS + 1);
+    wait_until("the next version is saved", || saved_versions(a, "models/m")[0] == MODELS + 1);
+    a.ok(&["backup", "restore"]);
+    assert_gets(a, "models/m", &site.model(MODELS + 1));
+}
+
+#[test]
+fn each_form_of_a_policy_works_in_the_background() {
+    let site = Site::new();
+    let cluster = site.cluster(1);
+    let node = &cluster.nodes[0];
+    for (policy, name) in
+        [("a", "a"), ("b*", "b"), ("c*", "c-3"), ("d-*", "d--3"), ("e/", "e/0"), ("f:*", "f:v1")]
+    {
+        node.ok(&["backup", "add", policy]);
+        site.put(node, name, 1);
+        wait_until(policy, || saved_versions(node, name) == [1]);
+    }
+}
+
+#[test]
+fn a_writer_can_wait_and_an_outage_shows() {
+    let site = Site::new();
+    let mut cluster = site.cluster(1);
+    cluster.join(&Settings::default());
+    cluster.wait_for_members();
+    let [node, without_origin] = &cluster.nodes[..] else { unreachable!() };
+    node.ok(&["backup", "add", "a/", "--ack"]);
+    site.put(without_origin, "a/m", 1);
+    assert_eq!(saved_versions(node, "a/m"), [1]);
+    bucket::put(node, "a/run:v1/file", b"content");
+    assert_eq!(saved_versions(node, "a/run:v1"), [1]);
+
+    let objects = site.path("origin/velo-backup-1/objects");
+    fs::rename(&objects, site.path("away")).and_then(|()| fs::write(&objects, "")).expect("an outage");
+    assert_eq!(node.run(&["put", text(&site.model(2)), "--name", "a/m"]).status.code(), Some(4));
+    let behind = status(node, "a/m");
+    assert!(behind["state"] == "behind" && behind["error"].is_string(), "{behind}");
+    wait_until("the metric shows it", || node.metric("velo_control_backup_names_behind") == 1);
+    fs::remove_file(&objects).and_then(|()| fs::rename(site.path("away"), &objects)).expect("its end");
+    wait_until("the backup has caught up", || node.metric("velo_control_backup_names_behind") == 0);
+    assert_eq!(saved_versions(node, "a/m"), [2, 1]);
+}
+
+#[test]
+fn a_verification_repairs_what_the_cluster_has_and_marks_the_rest() {
+    let site = Site::new();
+    let cluster = site.cluster(1);
+    let node = &cluster.nodes[0];
+    node.ok(&["backup", "add", "m", "--ack"]);
+    site.put(node, "m", 1);
+    let [own, shared] = ["own", "shared"].map(|file| site.object(1, file).expect("an object"));
+    overwrite(&own, 1000);
+    fs::remove_file(&shared).expect("a file");
+    assert_eq!(node.run(&["backup", "verify", "--dry-run"]).status.code(), Some(5));
+    assert!(!shared.exists());
+    let settings = site.files().into_iter().find(|path| path.ends_with("settings.json")).expect("settings");
+    fs::remove_file(&settings).expect("a file");
+    assert_eq!(node.json(&["backup", "verify"])["repaired"], 2);
+    assert!(settings.exists());
+    assert!(same_file(&own, &site.model(1).join("own")) && shared.exists());
+
+    drop(cluster);
+    let new = site.cluster(1);
+    let node = &new.nodes[0];
+    node.ok(&["backup", "restore"]);
+    overwrite(&own, 1000);
+    assert_eq!(node.run(&["backup", "verify"]).status.code(), Some(5));
+    assert_eq!(status(node, "m")["state"], "damaged");
+    node.ok(&["put", text(&site.model(1))]);
+    node.ok(&["backup", "verify"]);
+    assert_eq!(status(node, "m")["state"], "saved");
+}
+
+#[test]
+fn a_prune_deletes_only_what_every_cluster_has_released() {
+    let site = Site::new();
+    let clusters = [site.cluster(1), site.cluster(1)];
+    let [node, other] = clusters.each_ref().map(|cluster| &cluster.nodes[0]);
+    for node in [node, other] {
+        node.ok(&["backup", "add", "m", "--ack"]);
+    }
+    (1..=4).for_each(|seed| site.put(node, "m", seed));
+    site.put(other, "m", 2);
+    node.ok(&["put", text(&site.model(3)), "--origin"]);
+    node.ok(&["ref", "keep", "m", "--versions", "1"]);
+    wait_until("the rule has released the versions", || saved_versions(node, "m") == [4]);
+    let present = || [1, 2, 3, 4].map(|seed| site.object(seed, "own").is_some());
+    node.ok(&["backup", "prune"]);
+    node.ok(&["backup", "prune", "--older-than", "0s", "--dry-run"]);
+    assert_eq!(present(), [true; 4]);
+    prune(node);
+    assert_eq!(present(), [false, true, true, true]);
+    other.ok(&["backup", "verify", "--dry-run"]);
+    other.ok(&["ref", "rm", "m"]);
+    prune(other);
+    assert_eq!(present(), [false, false, true, true]);
+    node.ok(&["backup", "verify", "--dry-run"]);
+}
+
+#[test]
+fn a_prune_of_another_cluster_spares_content_that_is_written_again() {
+    let site = Site::new();
+    let clusters = [site.cluster(1), site.cluster(1)];
+    let [node, other] = clusters.each_ref().map(|cluster| &cluster.nodes[0]);
+    node.ok(&["backup", "add", "m", "--ack"]);
+    node.ok(&["ref", "keep", "m", "--versions", "1"]);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 0..20 {
+                site.put(node, "m", round % 2);
+                node.ok(&["backup", "verify", "--dry-run"]);
+            }
+        });
+        while !writer.is_finished() {
+            prune(other);
+        }
+    });
+}
+
+#[test]
+fn a_purge_erases_in_the_origin_only_on_request() {
+    let site = Site::new();
+    let cluster = site.cluster(1);
+    let node = &cluster.nodes[0];
+    node.ok(&["backup", "add", "*", "--ack"]);
+    for (name, seed) in [("a", 1), ("b", 2), ("c", 3)] {
+        site.put(node, name, seed);
+    }
+    node.ok(&["put", text(&site.model(2)), "--name", "b", "--origin"]);
+    node.ok(&["purge", "a", "--yes"]);
+    node.ok(&["purge", "b", "--yes", "--origin"]);
+    assert_eq!([1, 2, 3].map(|seed| site.object(seed, "own").is_some()), [true, false, true]);
+    wait_until("a restore no longer brings a purged name back", || saved_versions(node, "a").is_empty());
+    node.ok(&["backup", "verify", "--dry-run"]);
+}
+
+#[test]
+fn the_later_images_outlast_the_purge_of_their_base() {
+    let site = Site::new();
+    let cluster = site.cluster(1);
+    let node = &cluster.nodes[0];
+    node.ok(&["backup", "add", "vm", "--ack"]);
+    site.put_images(node);
+    node.ok(&["purge", "vm@1", "--yes", "--origin"]);
+    assert_eq!([1, 2, 3].map(|version| site.object_of(&site.image(version)).is_some()), [false, true, false]);
+    drop(cluster);
+    let new = site.cluster(1);
+    new.nodes[0].ok(&["backup", "restore"]);
+    assert_eq!(saved_versions(&new.nodes[0], "vm"), [3, 2]);
+    assert_gets(&new.nodes[0], "vm", &site.image(3));
+}
