@@ -12,10 +12,14 @@ use crate::hub::hashes;
 
 /// The name of the bucket.
 pub const BUCKET: &str = "models";
+/// The bucket for uploads. The server keeps the parts of an object as the files of a folder.
+pub const UPLOADS: &str = "uploads";
 /// The repository of the hub. It has only the large file.
 pub const REPOSITORY: &str = "org/large";
 /// The only commit of that repository.
 pub const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+/// The number of objects on a page of a listing, as with S3.
+const PAGE_OBJECTS: u64 = 1000;
 /// The modification time of all files, in seconds and as S3 writes it.
 const MODIFIED: (u64, &str) = (1_767_225_600, "2026-01-01T00:00:00.000Z");
 
@@ -32,27 +36,38 @@ pub struct Set {
 }
 
 impl Set {
-    /// Writes the files, and their listing as `listings/PREFIX`.
-    fn create(root: &Path, prefix: &'static str, count: u64, file_bytes: u64) -> anyhow::Result<Self> {
+    /// Writes the files, and the pages of their listing as `listings/PREFIX` with the token appended.
+    pub fn create(root: &Path, prefix: &'static str, count: u64, file_bytes: u64) -> anyhow::Result<Self> {
         let set = Self { prefix, dir: root.join(BUCKET).join(prefix), count, file_bytes };
         fs::create_dir_all(&set.dir)?;
         let (seconds, date) = MODIFIED;
-        let mut objects = String::new();
-        for index in 0..count {
-            let name = file_name(index);
+        let mut names = Vec::from_iter((0..count).map(file_name));
+        names.sort();
+        let mut pages = vec![String::new(); count.div_ceil(PAGE_OBJECTS) as usize];
+        for (index, name) in (0..).zip(names) {
             let path = set.dir.join(&name);
             random_file(&path, file_bytes + index, file_bytes);
             File::open(&path)?.set_modified(UNIX_EPOCH + Duration::from_secs(seconds))?;
             // nginx derives the same ETag from the time and the size.
             write!(
-                objects,
+                pages[(index / PAGE_OBJECTS) as usize],
                 "<Contents><Key>{prefix}/{name}</Key><LastModified>{date}</LastModified>\
                  <ETag>\"{seconds:x}-{file_bytes:x}\"</ETag><Size>{file_bytes}</Size></Contents>"
             )?;
         }
-        let listing =
-            format!("<ListBucketResult><IsTruncated>false</IsTruncated>{objects}</ListBucketResult>");
-        fs::write(root.join("listings").join(prefix), listing)?;
+        for (page, objects) in pages.iter().enumerate() {
+            let end = match page + 1 {
+                next if next == pages.len() => "<IsTruncated>false</IsTruncated>".to_owned(),
+                next => format!(
+                    "<IsTruncated>true</IsTruncated><NextContinuationToken>{next}</NextContinuationToken>"
+                ),
+            };
+            let name = if page == 0 { prefix.to_owned() } else { format!("{prefix}{page}") };
+            fs::write(
+                root.join("listings").join(name),
+                format!("<ListBucketResult>{end}{objects}</ListBucketResult>"),
+            )?;
+        }
         Ok(set)
     }
 

@@ -144,6 +144,6 @@ fn destination(cluster: &Cluster, index: usize) -> PathBuf {
 }
 
 /// Flushes the file system of `dir`. Before a run, this keeps earlier writes out of its time.
-fn sync(dir: &Path) -> anyhow::Result<()> {
+pub fn sync(dir: &Path) -> anyhow::Result<()> {
     Ok(rustix::fs::syncfs(File::open(dir)?)?)
 }

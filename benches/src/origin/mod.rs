@@ -1,5 +1,5 @@
-//! The area `origin`: first reads from nginx, which acts as a bucket and as a hub. The baselines are s5cmd,
-//! aria2 and curl.
+//! The area `origin`: first reads from nginx, which acts as a bucket and as a hub, and uploads to it. The baselines
+//! are s5cmd, aria2 and curl.
 //!
 //! Each run of Velo has new nodes with the default settings. Velo flushes what it writes, so the other tools
 //! are followed by `sync`. Everything runs in a network namespace that has only loopback.
@@ -8,8 +8,10 @@ mod content;
 mod download;
 mod footprint;
 mod ranges;
+mod scaling;
 mod server;
 mod times;
+mod upload;
 
 use velo_tests::namespaces::End;
 
@@ -30,7 +32,10 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let scratch = tempfile::tempdir()?;
         let content = Content::create(&scratch.path().join("www"), quick)?;
         let origin = Origin::start(scratch.path(), content)?;
-        times::measure(report, &origin, if quick { 1 } else { 3 })?;
+        let count = if quick { 1 } else { 5 };
+        times::measure(report, &origin, count)?;
+        upload::measure(report, &origin, count)?;
+        scaling::measure(report, &origin, if quick { 200 } else { 10_000 }, count)?;
         footprint::measure(report, &origin)?;
         ranges::measure(report, &origin)
     })

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use velo_tests::{Cluster, Settings};
 
-use super::content::{BUCKET, COMMIT, Content, REPOSITORY};
+use super::content::{BUCKET, COMMIT, Content, REPOSITORY, UPLOADS};
 use crate::nodes::text;
 use crate::timing::io_counter;
 use crate::tools::{self, Server};
@@ -194,14 +194,23 @@ http {{
     ssl_protocols TLSv1.3; ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;
     root {root};
     location ~ ^/{BUCKET}/?$ {{
-      if ($arg_prefix ~ ^(?<set>[a-z]+)) {{ rewrite ^ /listings/$set last; }}
+      set $page "";
+            if ($args ~ continuation-token=([0-9]+)) {{ set $page $1; }}
+            if ($arg_prefix ~ ^(?<set>[a-z]+)) {{ rewrite ^ /listings/$set$page last; }}
       return 200;
     }}
     location /{BUCKET}/ {{
       if (!-f $request_filename) {{ return 404; }}
       auth_request /admit; auth_delay {LATENCY_MS}ms; error_page 401 = @file;
     }}
-    location = /admit {{ internal; if ($server_port = {unlimited}) {{ return 204; }} return 401; }}
+    location ~ ^/{UPLOADS}/?$ {{ return 200 '<ListBucketResult></ListBucketResult>'; }}
+        location /{UPLOADS}/ {{
+            dav_methods PUT; create_full_put_path on; client_max_body_size 0; client_body_buffer_size 256k;
+            add_header ETag '"0"';
+            if ($arg_partNumber) {{ rewrite ^ $uri.parts/$arg_partNumber break; }}
+            if ($request_method = POST) {{ return 200 '<Result><UploadId>0</UploadId></Result>'; }}
+        }}
+        location = /admit {{ internal; if ($server_port = {unlimited}) {{ return 204; }} return 401; }}
     location @file {{ }}
     location /api/models/{REPOSITORY} {{ try_files /description =404; }}
     location /api/models/{REPOSITORY}/tree/ {{ try_files /tree =404; }}
