@@ -23,6 +23,8 @@ pub struct BucketSettings {
     pub requester_pays: Option<bool>,
     /// S3: whether it is a directory bucket of S3 Express.
     pub express: Option<bool>,
+    /// S3: whether the ETag of an object with one part counts as its MD5.
+    pub check_etag: Option<bool>,
     /// S3: the file with the key for SSE-C, in Base64.
     pub customer_key_file: Option<PathBuf>,
     /// Google: a credentials file. Azure: a file with an account key or a SAS token.
@@ -41,7 +43,7 @@ pub struct BucketFault {
 fn known_options(scheme: &str) -> Option<&'static str> {
     match scheme {
         "s3" => Some(
-            "endpoint, anonymous, region, profile, path_style, requester_pays, express, customer_key_file",
+            "endpoint, anonymous, region, profile, path_style, requester_pays, express, check_etag, customer_key_file",
         ),
         "gs" => Some("endpoint, anonymous, credentials_file"),
         "az" => Some("endpoint, anonymous, account, credentials_file"),
@@ -55,7 +57,7 @@ impl std::str::FromStr for BucketSettings {
     fn from_str(entry: &str) -> Result<Self, BucketFault> {
         let malformed = || BucketFault {
             expected: "a list of entries such as \"s3://BUCKET?region=eu-west-1&profile=team\"".to_owned(),
-            actual: "an entry of another form".to_owned(),
+            actual: "an entry of another form (--set and variables take no brackets or quotes)".to_owned(),
         };
         let (url, query) = entry.split_once('?').ok_or_else(malformed)?;
         let url = url.trim().trim_end_matches('/');
@@ -96,6 +98,7 @@ impl BucketSettings {
             "profile" => self.profile = name()?,
             "path_style" => self.path_style = flag()?,
             "requester_pays" => self.requester_pays = flag()?,
+            "check_etag" => self.check_etag = flag()?,
             "express" => self.express = flag()?,
             "customer_key_file" => self.customer_key_file = path()?,
             "credentials_file" => self.credentials_file = path()?,

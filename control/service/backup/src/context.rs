@@ -43,8 +43,8 @@ pub(crate) struct Context {
     pub(crate) locks: Locks,
     /// The id of this cluster.
     pub(crate) cluster: String,
-    /// The settings that this node has last found in the origin.
-    saved_settings: tokio::sync::Mutex<Option<Settings>>,
+    /// Keeps the writes of the settings in order.
+    settings_lock: tokio::sync::Mutex<()>,
 }
 
 impl Context {
@@ -58,7 +58,7 @@ impl Context {
             locks: Locks::new(manifest.clone()),
             manifest,
             cluster: hex::encode(core.cluster.id),
-            saved_settings: None.into(),
+            settings_lock: ().into(),
         })
     }
 
@@ -96,20 +96,18 @@ impl Context {
         Ok(())
     }
 
-    /// Writes the settings if they have changed. A bucket that lets nothing be overwritten still takes the versions.
+    /// Writes the settings unless the origin has them. A bucket that lets nothing be overwritten still takes the versions.
     pub(crate) async fn save_settings(&self) {
-        let mut saved = self.saved_settings.lock().await;
-        let settings = Some(self.settings());
         let save = async {
             let key = settings_key(&self.cluster)?;
-            if *saved != settings && self.manifest.read(&key).await.unwrap_or(None) != settings {
-                self.manifest.write(&key, &settings).await?;
+            if self.manifest.read(&key).await.unwrap_or(None) != Some(self.settings()) {
+                let _writing = self.settings_lock.lock().await;
+                self.manifest.write(&key, &self.settings()).await?;
             }
             Ok::<_, Failure>(())
         };
-        match save.await {
-            Ok(()) => *saved = settings,
-            Err(error) => tracing::warn!(%error, "cannot back up the rules and policies"),
+        if let Err(error) = save.await {
+            tracing::warn!(%error, "cannot back up the rules and policies");
         }
     }
 }

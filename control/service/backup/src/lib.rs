@@ -166,6 +166,12 @@ impl Backups {
         prune::released(self.0.context()?, min_age_ms, dry_run).await
     }
 
+    /// Saves the images that build on this content without it, so that a purge can erase it.
+    #[boxed]
+    pub async fn detach(&self, ids: &BTreeSet<ObjectId>) -> Result<(), Failure> {
+        prune::detach(self.0.context()?, ids).await
+    }
+
     /// Deletes the objects of purged content that nothing else needs. `name` is purged with all its versions.
     #[boxed]
     pub async fn erase(

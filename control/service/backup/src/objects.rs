@@ -70,7 +70,7 @@ pub(crate) async fn stored_tree(
     Ok(parse_tree(blob, table.unwrap_or_default()).await.unwrap_or_default())
 }
 
-async fn sized(context: &Context, blob: BlobId) -> Result<SizedBlob, Failure> {
+pub(crate) async fn sized(context: &Context, blob: BlobId) -> Result<SizedBlob, Failure> {
     let size_bytes = match context.core.transfers.find_size(blob, false).await? {
         Some(size_bytes) => Some(size_bytes),
         None => match with_retries(|| context.origin.find(&blob, true)).await {

@@ -14,7 +14,7 @@ use velo_peers::refs::{RefName, is_internal};
 use crate::context::{Context, for_all};
 use crate::entry::{self, Entry, RECORD};
 use crate::record::Hex;
-use crate::{objects, versions};
+use crate::{objects, save, versions};
 
 /// Maximum number of objects under one lock, so that their deletion ends well within its lease.
 const OBJECTS_PER_LOCK: usize = 10_000;
@@ -47,6 +47,34 @@ pub(crate) async fn released(
     removal.run(&[Space::Backup], named_content(context, None)).await
 }
 
+/// Returns the entries of other images whose chains build on this content.
+async fn dependants(
+    context: &Context,
+    mut entries: Vec<Entry>,
+    ids: &BTreeSet<ObjectId>,
+) -> Result<Vec<Entry>, Failure> {
+    let has_blobs = ids.iter().any(|id| id.kind == ObjectKind::Blob);
+    entries.retain(|entry| has_blobs && entry.id.kind == ObjectKind::Blob && !ids.contains(&entry.id));
+    let check = |entry: Entry| async move {
+        // An unreadable record spares its objects, or stops the deletion.
+        let record = context.manifest.record(&entry).await.unwrap_or_default();
+        Ok(record.last_use(ids).map(|_| entry))
+    };
+    Ok(for_all(entries, check).await?.into_iter().flatten().collect())
+}
+
+pub(crate) async fn detach(context: &Context, ids: &BTreeSet<ObjectId>) -> Result<(), Failure> {
+    let mut entries = context.manifest.entries(&context.cluster, None).await?;
+    entries.retain(Entry::is_saved);
+    for entry in dependants(context, entries, ids).await? {
+        // The purge then reports that the base stays for this version.
+        if let Err(error) = save::without_bases(context, entry, ids).await {
+            tracing::warn!(%error, "cannot back an image up without its purged base");
+        }
+    }
+    Ok(())
+}
+
 pub(crate) async fn purged(
     context: &Context,
     name: Option<&RefName>,
@@ -54,6 +82,7 @@ pub(crate) async fn purged(
     dry_run: bool,
 ) -> Result<OriginRemoval, Failure> {
     let mut entries = context.manifest.all().await?;
+    let released = entries.iter().filter(|entry| entry.is_released()).cloned().collect();
     entries.retain(|entry| {
         let is_own = entry.cluster == context.cluster;
         let is_put_again =
@@ -66,6 +95,7 @@ pub(crate) async fn purged(
         versions::release(context, entries.iter().filter(|entry| !entry.is_released()).cloned().collect())
             .await?;
     }
+    entries.extend(dependants(context, released, ids).await?);
     let mut removal = Removal::new(context, &entries, dry_run);
     let mut named = named_content(context, name);
     for id in ids {
@@ -174,7 +204,10 @@ impl<'a> Removal<'a> {
             entries.retain(|entry| self.doomed.contains_key(&entry.key(RECORD)));
             for_all(entries, |entry| async move { context.manifest.remove(&entry).await }).await?;
         }
-        let versions = self.doomed.values().map(|entry| label(context, entry)).collect();
+        let mut versions = Vec::from_iter(self.doomed.values().map(|entry| label(context, entry)));
+        versions.dedup();
+        // Another entry of the same version has replaced these.
+        versions.retain(|version| !self.kept_for.contains(version));
         Ok(OriginRemoval { versions, kept_for: self.kept_for.into_iter().collect(), ..self.report })
     }
 

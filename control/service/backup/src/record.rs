@@ -1,9 +1,9 @@
 //! The documents of the manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use velo_object::BlobId;
+use velo_object::{BlobId, ObjectId};
 use velo_peers::backup::BackupPolicy;
 use velo_peers::retention::{NamePattern, Rule};
 use velo_peers::versions::{Link, Name};
@@ -54,6 +54,11 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    /// Returns the position of the last step that builds on one of these images.
+    pub(crate) fn last_use(&self, images: &BTreeSet<ObjectId>) -> Option<usize> {
+        self.chain.iter().rposition(|step| images.iter().any(|id| id.blob == step.base.0))
+    }
+
     pub(crate) fn blobs(&self) -> impl Iterator<Item = BlobId> {
         self.objects.keys().map(|id| id.0)
     }

@@ -40,8 +40,8 @@ pub(crate) async fn names(
             ),
             checked => restore.may_write = checked.map(|()| true)?,
         }
-        restore.settings(&names, &mut warnings).await?;
     }
+    restore.settings(&names, &mut warnings).await?;
     let restore = &restore;
     let restored = for_all(names, |name| async move {
         let mut warnings = Vec::new();
@@ -86,7 +86,7 @@ impl Restore<'_> {
                 .any(|state| pattern.covers(state.name()) && BackupPolicy::can_cover(state.name()))
             {
                 warnings.push(format!("the rule for `{pattern}` would release versions of existing names, so it is left out: see `velo ref keep`"));
-            } else {
+            } else if !self.dry_run {
                 core.retention.history.rules.set(pattern, Some(rule)).await?;
             }
         }

@@ -1,6 +1,6 @@
 //! Brings the backup of one name up to date.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use velo_runtime::{boxed, now_ms};
 use crate::context::{Context, for_all};
 use crate::entry::{DAMAGED, Entry, RECORD, SAVED};
 use crate::manifest::nonce;
+use crate::record::{Hex, Record};
 use crate::{objects, versions};
 
 /// The interval at which an upload checks that its version was not removed or purged.
@@ -100,11 +101,39 @@ async fn until_withdrawn(context: &Context, name: &RefName, value: &Value) {
 #[boxed]
 pub(crate) async fn version(
     context: &Context,
-    mut entry: Entry,
+    entry: Entry,
     existing: &[Entry],
     progress: &Progress,
 ) -> Result<(), Failure> {
     let record = objects::describe(context, &entry.name, entry.id).await?;
+    write(context, entry, record, existing, progress).await
+}
+
+/// Saves an image again without the part of its chain that builds on `purged`, and releases its entry.
+pub(crate) async fn without_bases(
+    context: &Context,
+    entry: Entry,
+    purged: &BTreeSet<ObjectId>,
+) -> Result<(), Failure> {
+    let mut record = context.manifest.record(&entry).await?;
+    let Some(last) = record.last_use(purged) else { return Ok(()) };
+    let start = record.chain[last].link().target;
+    record.chain.drain(..=last);
+    record.objects.retain(|id, _| record.chain.iter().any(|step| step.link().delta == id.0));
+    objects::fetch(context, start).await?;
+    record.objects.insert(Hex(start), objects::sized(context, start).await?.size_bytes);
+    write(context, Entry { nonce: nonce(), ..entry.clone() }, record, &[], &Progress::default()).await?;
+    context.manifest.release(&entry).await
+}
+
+#[boxed]
+async fn write(
+    context: &Context,
+    mut entry: Entry,
+    record: Record,
+    existing: &[Entry],
+    progress: &Progress,
+) -> Result<(), Failure> {
     match existing.iter().find(|other| other.value() == entry.value() && other.suffixes == [RECORD]) {
         Some(earlier) if context.manifest.record(earlier).await.is_ok_and(|found| found == record) => {
             entry.nonce = earlier.nonce

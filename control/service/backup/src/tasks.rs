@@ -28,7 +28,7 @@ use crate::context::Context;
 use crate::save::{self, Progress};
 use crate::versions;
 
-/// Time for which a request waits for the end of a pass, and for which a result answers further requests.
+/// Time for which a request waits for the end of a pass, and for which a failure answers further requests.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 /// The intervals of further passes, which find expired and lost versions: after an unfinished one, and after others.
@@ -228,11 +228,14 @@ impl Tasks {
         self.save(name, version, true).await
     }
 
-    /// Starts a pass for a version, and waits for a moment. Only a recent pass that covers it counts as a result.
+    /// Starts a pass for a version, and waits for a moment. A success from before the call does not count.
     pub(crate) async fn save(self: &Arc<Self>, name: &RefName, version: u64, may_pass_on: bool) -> Attempt {
+        let asked_at = Instant::now();
         let has_result = |task: &Task| {
             task.basis.as_ref().is_some_and(|(value, _)| value.version >= version)
-                && task.ended_at.is_some_and(|time| time.elapsed() < HOLD_TIME)
+                && task.ended_at.is_some_and(|time| {
+                    time >= asked_at || task.failure.is_some() && time.elapsed() < HOLD_TIME
+                })
         };
         // Two nodes without access must not wait for each other.
         if !may_pass_on && self.names.lock().get(name).is_some_and(|task| task.is_passed_on) {
@@ -281,7 +284,7 @@ impl Tasks {
     pub(crate) fn problem(&self) -> Option<String> {
         let names = self.names.lock();
         let is_late = |task: &Task| {
-            task.behind_since.is_some_and(|since| task.failure.is_some() || since.elapsed() > MAX_LAG)
+            task.behind_since.is_some_and(|since| self.obstacle(task).is_some() || since.elapsed() > MAX_LAG)
         };
         let count = names.values().filter(|task| is_late(task)).count();
         (count > 0).then(|| {

@@ -44,6 +44,9 @@ pub(crate) async fn name(
         }
         verification.result.damaged.extend(damage.map(|reason| format!("{}: {reason}", entry.label())));
     }
+    if !dry_run {
+        context.save_settings().await;
+    }
     Ok(verification.result)
 }
 

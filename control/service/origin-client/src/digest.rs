@@ -86,6 +86,14 @@ impl Digest {
         }
     }
 
+    /// Expects the MD5 in an ETag of S3. That of an object with parts, or with a key of KMS or the customer, is none.
+    pub(super) fn of_etag(headers: &HeaderMap) -> Self {
+        let has_key = headers.get("x-amz-server-side-encryption").is_some_and(|cipher| cipher != "AES256")
+            || headers.contains_key("x-amz-server-side-encryption-customer-algorithm");
+        let md5 = headers.get(ETAG).and_then(|etag| hex::decode(etag.to_str().ok()?.trim_matches('"')).ok());
+        Self(md5.filter(|md5| md5.len() == 16 && !has_key).map(|md5| (Algorithm::Md5.hasher(), md5)))
+    }
+
     /// Whether any content is accepted.
     pub fn is_none(&self) -> bool {
         self.0.is_none()

@@ -43,6 +43,11 @@ pub struct HttpFile {
 /// Sends authenticated requests to a bucket or registry.
 #[async_trait]
 pub(super) trait RequestSigner: Send + Sync {
+    /// Whether the ETag of an object with one part counts as its MD5.
+    fn checks_etag(&self) -> bool {
+        false
+    }
+
     /// Signs and sends a request that has no body.
     async fn send_signed(
         &self,
@@ -221,9 +226,19 @@ impl HttpFile {
             return Err(RemoteError::NoRange(self.url.clone()));
         }
         let (url, is_framed) = (self.url.clone(), has_framing(&response));
-        let digest = if wants_checksum { Digest::of_body(response.headers()) } else { Digest::none() };
+        let digest = if wants_checksum { self.or_etag(Digest::of_body, &response) } else { Digest::none() };
         let chunks = response.bytes_stream().map_err(move |error| failed(&url, &error)).boxed();
         Ok(ResponseBody { chunks: digest.verify(chunks, &self.url), has_framing: is_framed })
+    }
+
+    /// Returns the checksum of a response, or else its ETag if that counts as one.
+    fn or_etag(&self, parse: fn(&HeaderMap) -> Digest, response: &Response) -> Digest {
+        match (parse(response.headers()), &self.access) {
+            (digest, Access::Signed(signer)) if digest.is_none() && signer.checks_etag() => {
+                Digest::of_etag(response.headers())
+            }
+            (digest, _) => digest,
+        }
     }
 
     /// Whether [`Self::checksum`] needs a request.
@@ -246,7 +261,7 @@ impl HttpFile {
         // The requests for the content report another version.
         let is_expected = matches!(expected, VersionCheck::Validator(validator)
             if validator.matches(&Validator::from_headers(response.headers())));
-        Ok(if is_expected { Digest::of_object(response.headers()) } else { Digest::none() })
+        Ok(if is_expected { self.or_etag(Digest::of_object, &response) } else { Digest::none() })
     }
 }
 

@@ -27,6 +27,15 @@ pub struct Object {
     pub modified: String,
 }
 
+impl Object {
+    /// Returns whether it was written within this time, by the clock of the host.
+    pub fn is_younger_than(&self, age: std::time::Duration) -> bool {
+        let written =
+            humantime::parse_rfc3339(&self.modified).or_else(|_| httpdate::parse_http_date(&self.modified));
+        written.is_ok_and(|time| time.elapsed().unwrap_or_default() < age)
+    }
+}
+
 /// Some services omit the quotes of an ETag in listings.
 fn quoted(etag: Option<&str>) -> Option<String> {
     etag.map(|etag| etag.trim().trim_matches('"'))

@@ -1,5 +1,6 @@
 //! `velo backup verify`, `prune` and `forget`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
@@ -94,7 +95,7 @@ pub fn format_removal(removal: &OriginRemoval, dry_run: bool) -> String {
         output::bytes(removal.bytes)
     );
     if !removal.versions.is_empty() {
-        text += &format!("Versions: {}.\n", list(&removal.versions));
+        text += &format!("Versions that leave the backup: {}.\n", list(&removal.versions));
     }
     if !removal.kept_for.is_empty() {
         text += &format!("Shared objects stay for {}.\n", list(&removal.kept_for));
@@ -121,14 +122,19 @@ pub struct Forget {
 impl Forget {
     pub(super) fn run(self, node: &Node, control: &Control) -> anyhow::Result<()> {
         let cluster = find_cluster(control, Some(&self.cluster))?;
-        let own = load(control, None, None)?.names.into_iter().filter(|name| !name.saved.is_empty());
-        let own: std::collections::HashSet<String> = own.map(|name| name.name).collect();
-        let names = load(control, None, Some(cluster.clone()))?.names;
-        let only_there = output::name_list(
-            names.iter().map(|name| name.name.as_str()).filter(|name| !own.contains(*name)),
+        // A restored repository has a new log, and so another id.
+        let key = |name: &str, id: &str| {
+            if velo_peers::refs::is_internal(name) { name.to_owned() } else { id.to_owned() }
+        };
+        let own = load(control, None, None)?.names;
+        let own = BTreeSet::from_iter(
+            own.iter().flat_map(|name| name.saved.iter().map(|saved| key(&name.name, &saved.id))),
         );
+        let mut names = load(control, None, Some(cluster.clone()))?.names;
+        names.retain(|name| name.saved.iter().any(|saved| !own.contains(&key(&name.name, &saved.id))));
+        let only_there = output::name_list(names.iter().map(|name| name.name.as_str()));
         if !only_there.is_empty() {
-            node.output.warn(format!("this cluster has no backup of {only_there}"));
+            node.output.warn(format!("the backup of this cluster lacks versions of {only_there}"));
         }
         if !self.yes && !prompt::has_terminal() {
             return Err(Failure::usage("a released backup cannot be restored: add --yes"));

@@ -128,6 +128,17 @@ fn row(name: &BackupName) -> Vec<String> {
     ]
 }
 
+/// Like [`load_some`], but does not wait for all retries of the node.
+fn load_within(control: &Control, names: Option<&str>, timeout: Duration) -> anyhow::Result<BackupView> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let control = control.clone();
+    let names = names.map(str::to_owned);
+    std::thread::spawn(move || _ = sender.send(load_some(&control, names.as_deref(), None)));
+    receiver.recv_timeout(timeout.max(RETRY_PAUSE)).map_err(|_| {
+        Failure::unreachable("the origin has not listed the backup in time: see `velo backup status`")
+    })?
+}
+
 pub(super) fn wait(
     node: &Node,
     control: &Control,
@@ -137,7 +148,7 @@ pub(super) fn wait(
     let names = match names.filter(|name| name.parse::<RefName>().is_ok()) {
         Some(name) => vec![name.to_owned()],
         None => {
-            let all = load_some(control, names, None)?.names.into_iter();
+            let all = load_within(control, names, timeout)?.names.into_iter();
             all.filter(|name| name.version.is_some() && name.state != BackupState::Outdated)
                 .map(|name| name.name)
                 .collect()

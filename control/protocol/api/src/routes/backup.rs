@@ -9,7 +9,7 @@ use crate::{
 routes! {
     BACKUP = "Backup";
 
-    /// Compares the names with their [backup](../operation/backup.md) in the origin.
+    /// Compares the names with their [backup](../operation/origin-backup.md) in the origin.
     ///
     /// Errors: `invalid` without `origin.url`, `unreachable`.
     GetBackup: GET "/v1/backup", On(Observe), Reads, query(BackupQuery) -> Json<BackupView>;

@@ -67,6 +67,9 @@ async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
     let erase = |dry_run| app.services.backups.erase(name.as_ref(), &ids, dry_run);
     // A purge that cannot reach the origin must fail before it erases anything.
     let origin = if request.origin { Some(erase(true).await.map_err(failed)?) } else { None };
+    if request.origin && !request.dry_run {
+        app.services.backups.detach(&ids).await.map_err(failed)?;
+    }
     let mut reply = PurgeReply {
         origin,
         ids: plan.ids.iter().map(ToString::to_string).collect(),

@@ -54,6 +54,7 @@ pub struct Bucket {
     name: String,
     pub(crate) service: Service,
     signer: Signer,
+    checks_etag: bool,
 }
 
 impl std::fmt::Debug for Bucket {
@@ -81,7 +82,13 @@ impl Bucket {
             Service::Google => Signer::Google(Google::open(name, settings)?),
             Service::Azure => Signer::Azure(Azure::open(name, settings)?),
         };
-        Ok(Self { name: name.to_owned(), url, service, signer })
+        Ok(Self {
+            name: name.to_owned(),
+            url,
+            service,
+            signer,
+            checks_etag: settings.check_etag == Some(true),
+        })
     }
 
     /// Returns the bucket's name.
@@ -209,6 +216,10 @@ impl Bucket {
 
 #[async_trait]
 impl RequestSigner for Bucket {
+    fn checks_etag(&self) -> bool {
+        self.checks_etag
+    }
+
     async fn send_signed(
         &self,
         method: Method,

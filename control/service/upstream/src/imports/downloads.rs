@@ -136,8 +136,11 @@ impl Downloads {
                 tracing::warn!(%error, url = redact_url(url), "cannot download a file");
                 // Without the first, every retry of a client would download a large file again.
                 let for_clients = if error.is_digest_mismatch() {
+                    // An object of a bucket gets a second read, because the damage may have happened on the way.
+                    let is_final =
+                        self.is_suspect(&download.access) || velo_origin_client::split_bucket(url).is_none();
                     self.record_mismatch(&download.access);
-                    started.elapsed().min(MAX_MISMATCH_TTL)
+                    if is_final { started.elapsed().min(MAX_MISMATCH_TTL) } else { Duration::ZERO }
                 } else {
                     Duration::ZERO
                 };

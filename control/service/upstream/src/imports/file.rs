@@ -115,6 +115,8 @@ impl<'a> FileFetch<'a> {
         let caller = if self.placement.sinks.contains(path) { Caller::Sink } else { Caller::Import };
         let (mut file, mut restarts) = (file.clone(), 0);
         let mut seen_versions = vec![file.version.clone()];
+        // Bytes from a bucket may have been damaged on their way.
+        let mut may_repeat = velo_origin_client::split_bucket(&file.url).is_some();
         let fetched = loop {
             let result = match failure.take() {
                 Some(error) => Err(error),
@@ -123,6 +125,12 @@ impl<'a> FileFetch<'a> {
             let error = match result {
                 Ok(content) => break FetchedFile { content, matches_listing: restarts == 0 },
                 Err(error @ (ImportError::Velod(_) | ImportError::Cancelled(_))) => return Err(error),
+                Err(error)
+                    if error.failure_code() == velo_object::FailureCode::Mismatch
+                        && std::mem::take(&mut may_repeat) =>
+                {
+                    continue;
+                }
                 Err(error) => error,
             };
             // A file that is identified by its digest cannot have changed, so a restart would not help.

@@ -18,6 +18,10 @@ use crate::hub::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relativ
 
 /// Maximum number of selected files in one import.
 const MAX_FILES: usize = 2_000_000;
+/// Time after a write for which a prefix counts as changing. It also covers the error of the clock.
+const ACTIVE_TIME: std::time::Duration = std::time::Duration::from_secs(900);
+/// Maximum number of listings of a prefix that changes between its pages.
+const MAX_LISTINGS: usize = 8;
 
 /// A URL to import, with its credentials and filter.
 #[derive(Debug, Clone)]
@@ -131,6 +135,35 @@ impl Sources {
         })
     }
 
+    /// Fills a selection. Pages are read at different times, so a prefix with recent writes is listed until no selected
+    /// object has been replaced or deleted.
+    async fn select<'a>(&self, url: &str, empty: Selection<'a>) -> Result<Selection<'a>, RemoteError> {
+        let mut earlier: Option<Selection<'a>> = None;
+        for _ in 0..MAX_LISTINGS {
+            let mut pages = Pages::new(self.stores.bucket(url)?.0, empty.prefix.to_owned());
+            let mut selection = empty.clone();
+            let mut page_count = 0;
+            let mut is_active = false;
+            while let Some(objects) = pages.next_page().await? {
+                page_count += 1;
+                is_active = is_active || objects.iter().any(|object| object.is_younger_than(ACTIVE_TIME));
+                objects.into_iter().for_each(|object| selection.add(object));
+                if selection.len() > MAX_FILES {
+                    return Err(too_many_files(url));
+                }
+            }
+            let is_unchanged = |(path, object): (&String, &Object)| selection.files.get(path) == Some(object);
+            if page_count <= 1
+                || !is_active
+                || earlier.is_some_and(|earlier| earlier.files.iter().all(is_unchanged))
+            {
+                return Ok(selection);
+            }
+            earlier = Some(selection);
+        }
+        Err(RemoteError::Changed(url.to_owned()))
+    }
+
     async fn list_bucket(&self, url: &str, filter: &PathFilter) -> Result<Listing, RemoteError> {
         // A key can contain `?versionId=` too.
         if let Some(version) = url_of_version(url)
@@ -146,14 +179,7 @@ impl Sources {
         let (bucket, key) = split_bucket(url).unwrap_or((url, ""));
         let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
         let list = || async {
-            let mut pages = Pages::new(self.stores.bucket(url)?.0, folder.clone());
-            let mut selection = Selection::new(bucket, &folder, filter);
-            while let Some(objects) = pages.next_page().await? {
-                objects.into_iter().for_each(|object| selection.add(object));
-                if selection.len() > MAX_FILES {
-                    return Err(too_many_files(url));
-                }
-            }
+            let selection = self.select(url, Selection::new(bucket, &folder, filter)).await?;
             if selection.files.is_empty() && selection.omits_files {
                 return Err(no_match(url));
             }
@@ -181,6 +207,7 @@ impl Sources {
 
 /// The objects under a prefix that a filter selects. The others take no memory. Keys that are not valid file paths
 /// are reported and skipped, so that they do not fail the import.
+#[derive(Clone)]
 struct Selection<'a> {
     bucket: &'a str,
     prefix: &'a str,

@@ -6,8 +6,8 @@
 
 use std::collections::HashSet;
 use std::os::unix::fs::FileExt as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -32,6 +32,30 @@ fn part_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(MAX_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
 }
 
+/// The buffers of sent parts. Reusing them saves the kernel from clearing new pages.
+type SpareBuffers = Mutex<Vec<Vec<u8>>>;
+
+/// The content of one request.
+struct Part {
+    bytes: Vec<u8>,
+    spare: Arc<SpareBuffers>,
+}
+
+impl AsRef<[u8]> for Part {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        // Larger ones would exceed the budget when small parts take them.
+        if self.bytes.len() as u64 <= PART_BYTES {
+            self.spare.lock().push(std::mem::take(&mut self.bytes));
+        }
+    }
+}
+
 /// A blob of the store, which is hashed while it is read.
 struct VerifyingReader {
     blob: BlobId,
@@ -40,6 +64,7 @@ struct VerifyingReader {
     position: u64,
     size: u64,
     hasher: blake3::Hasher,
+    spare: Arc<SpareBuffers>,
 }
 
 impl VerifyingReader {
@@ -52,11 +77,13 @@ impl VerifyingReader {
         let len = max_bytes.min(self.size - self.position);
         let (file, mut hasher, at) =
             (Arc::clone(&self.file), self.hasher.clone(), self.offset + self.position);
+        let spare = Arc::clone(&self.spare);
         let read = velo_runtime::spawn_blocking(move || {
-            let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
+            let mut bytes = spare.lock().pop().unwrap_or_default();
+            bytes.resize(usize::try_from(len).unwrap_or(0), 0);
             file.read_exact_at(&mut bytes, at)?;
             hasher.update(&bytes);
-            Ok::<_, std::io::Error>((Bytes::from(bytes), hasher))
+            Ok::<_, std::io::Error>((Bytes::from_owner(Part { bytes, spare }), hasher))
         });
         let read = read.await.map_err(std::io::Error::other).and_then(|read| read);
         let (bytes, hasher) = read.map_err(|error| OriginError::Io(self.blob, error))?;
@@ -75,6 +102,8 @@ pub(super) struct Uploads {
     started: Arc<Mutex<HashSet<String>>>,
     /// One permit for each [`PART_BYTES`] in memory.
     memory: Arc<Semaphore>,
+    /// They are freed when the last upload ends.
+    spare: Mutex<Weak<SpareBuffers>>,
 }
 
 /// The record of a multipart upload that costs money. Unless it is complete, dropping it aborts the upload.
@@ -114,6 +143,7 @@ impl Uploads {
             storage,
             base,
             started: Arc::default(),
+            spare: Mutex::default(),
             memory: Arc::new(Semaphore::new(host::scaled(CONCURRENT_PARTS))),
         }
     }
@@ -151,6 +181,7 @@ impl Uploads {
             position: 0,
             size,
             hasher: blake3::Hasher::new(),
+            spare: self.spare_buffers(),
         };
         if size <= PART_BYTES {
             let _memory = self.memory.acquire().await;
@@ -174,6 +205,13 @@ impl Uploads {
             velod.metadata_put(TABLE, upload.id.as_bytes(), None).await?;
         }
         Ok(size)
+    }
+
+    fn spare_buffers(&self) -> Arc<SpareBuffers> {
+        let mut shared = self.spare.lock();
+        let spare = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&spare);
+        spare
     }
 
     async fn record(&self, velod: &Velod, key: &str, id: &str) -> Result<Unfinished, OriginError> {
