@@ -7,6 +7,7 @@ import functools
 import http.server
 import json
 import os
+import shutil
 import subprocess
 import threading
 import time
@@ -185,6 +186,20 @@ def test_uploads_and_removal():
     call("Prune", {"all": True, "dry_run": True})
     call("GetPurge", number=call("StartPurge", {"what": "upload"})["number"])
     assert call("ListPurges")
+
+
+def test_backup():
+    call("SetBackupPolicy", {}, name="saved")
+    velo("put", random_file("saved"), "--name", "saved")
+    until(lambda: call("SaveBackup", {"name": "saved"})["saved"])
+    clusters = Path("origin/velo-backup-1/clusters")
+    other = shutil.copytree(clusters / call("GetBackup")["cluster"], clusters / ("3" * 64)).name
+    assert len(call("ListBackupClusters")) == 2
+    call("RestoreBackup", {"cluster": other, "names": ["saved"]})
+    call("VerifyBackup", {"name": "saved"})
+    call("ForgetBackupCluster", id=other)
+    call("PruneBackup", {"older_than_ms": 0})
+    call("RemoveBackupPolicy", name="saved")
 
 
 def test_imports(web):
