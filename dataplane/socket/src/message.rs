@@ -506,6 +506,9 @@ pub enum Request {
     Added(Vec<BlobId>),
     /// Frees those of the blobs that the temporary root covers, and that nobody else needs. [`Response::Removed`].
     ReleaseAdded(Vec<BlobId>),
+    /// From control: marks a blob as the next version of others, so that the memory tier need not write those to a
+    /// disk. [`Response::Done`].
+    Supersede(BlobId, Vec<BlobId>),
 }
 
 /// Describes a file that becomes a location of a blob.

@@ -38,7 +38,12 @@ impl Status {
             0 => disk,
             capacity => disk.min(capacity.saturating_sub(pinned)),
         };
-        on_disks.max(self.gauge("store_memory_capacity_bytes"))
+        on_disks.max(self.memory_bytes())
+    }
+
+    /// Returns the size of the memory tier.
+    pub fn memory_bytes(&self) -> u64 {
+        self.gauge("store_memory_capacity_bytes")
     }
 }
 

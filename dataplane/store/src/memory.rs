@@ -2,7 +2,8 @@
 //!
 //! A transfer goes there if it fits, and otherwise to a disk. Every file is then written to a disk as well: a pinned one
 //! before its commit, and cache in the background. So eviction from memory loses nothing, unless the disks have
-//! refused the file. Blobs that are put, or that are read from a disk, are loaded in the background.
+//! refused the file, or a later version has replaced it first.
+//! Blobs that are put, or that are read from a disk, are loaded in the background.
 //!
 //! The kernel frees the pages of a deleted file only after its last mapping and its last registration with a device
 //! have ended. Until then they count against the budget.

@@ -106,8 +106,15 @@ impl Put {
                 "no origin is configured: set `origin.url` to s3://BUCKET/PREFIX or file:///… for this node",
             ));
         }
-        let base = match self.base.as_deref().map(|base| vm::resolve_base(node, base, &self.path)).transpose()
-        {
+        // The tensors of `velo.publish` are also found in the shards of a directory.
+        let resolve = |base| {
+            if self.stdin_bytes.is_some() {
+                node.resolve(base)
+            } else {
+                vm::resolve_base(node, base, &self.path)
+            }
+        };
+        let base = match self.base.as_deref().map(resolve).transpose() {
             // A loop gives the same arguments for the first version as for later ones.
             Err(error) if self.base == self.name && exit::status(&error) == exit::NOT_FOUND => None,
             base => base?,

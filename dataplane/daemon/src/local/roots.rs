@@ -85,6 +85,7 @@ impl RootRequests {
             }
             Request::UnpinOlder(root, cutoff_ms) => _ = store.unpin_older(root, cutoff_ms)?,
             Request::EvictLast(blobs) => store.evict_last(&blobs)?,
+            Request::Supersede(new, old) => store.supersede(&new, &old),
             request => return self.list_or_delete(request),
         }
         Ok(Response::Done)

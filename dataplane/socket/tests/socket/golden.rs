@@ -184,6 +184,7 @@ fn requests() -> Vec<Request> {
         Request::BeginTemporaryRoot,
         Request::Added(vec![blob()]),
         Request::ReleaseAdded(vec![blob()]),
+        Request::Supersede(blob(), vec![blob()]),
     ]
 }
 

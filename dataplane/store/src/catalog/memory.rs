@@ -34,12 +34,27 @@ pub(crate) struct MemoryFile {
     pub since: Instant,
     /// Whether the disks have refused it.
     pub is_refused: bool,
+    pub outlook: Outlook,
+}
+
+/// The expected future of a file, which decides when a disk gets it while it is only cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outlook {
+    Lasting,
+    /// It has replaced an earlier version, so another one may follow soon.
+    Changing,
+    Replaced,
 }
 
 impl MemoryFile {
     pub fn new(mapped: Arc<MappedFile>, is_verified: bool, is_copy: bool) -> Self {
         let stamp = stamp_of(&mapped).filter(|_| is_verified);
-        Self { mapped, stamp, is_copy, since: Instant::now(), is_refused: false }
+        Self { mapped, stamp, is_copy, since: Instant::now(), is_refused: false, outlook: Outlook::Lasting }
+    }
+
+    /// Returns whether it is only in memory, and a disk should get it.
+    pub fn awaits_write(&self) -> bool {
+        !self.is_copy && self.outlook != Outlook::Replaced
     }
 }
 
@@ -73,6 +88,12 @@ impl MemoryFiles {
 
     pub fn update(&self, id: &BlobId, change: impl FnOnce(&mut MemoryFile)) {
         self.files.lock().get_mut(id).map(change);
+    }
+
+    /// Implements [`crate::Store::supersede`].
+    pub fn supersede(&self, new: &BlobId, old: &[BlobId]) {
+        old.iter().for_each(|id| self.update(id, |file| file.outlook = Outlook::Replaced));
+        self.update(new, |file| file.outlook = Outlook::Changing);
     }
 
     /// Returns the ids and sizes of the files for which `matches` holds.

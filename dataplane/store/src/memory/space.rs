@@ -141,8 +141,8 @@ impl MemorySpace {
         self.shortfall(volume, bytes) == 0
     }
 
-    /// Returns what can be evicted, with its size, if anything must be. Copies and the pieces of reads go first, in LRU
-    /// order, because they are little loss.
+    /// Returns what can be evicted, with its size, if anything must be. Copies, replaced versions and the pieces of reads
+    /// go first, in LRU order, because they are little loss.
     fn victims_for(&self, volume: &Volume, bytes: u64, min_idle: Duration) -> Vec<(Victim, u64)> {
         if bytes > self.shared.volumes.memory_bytes || self.shortfall(volume, bytes) == 0 {
             return Vec::new();
@@ -151,7 +151,7 @@ impl MemorySpace {
         let used_before = files.tick().saturating_sub(min_idle.as_micros() as u64);
         let mut unused = Vec::new();
         for (id, bytes) in
-            self.catalog.memory.select(|file| file.is_copy || file.is_refused && min_idle.is_zero())
+            self.catalog.memory.select(|file| !file.awaits_write() || file.is_refused && min_idle.is_zero())
         {
             let recorded =
                 || self.catalog.index.file(&id).ok().flatten().map_or(0, |record| record.last_used);
@@ -163,7 +163,7 @@ impl MemorySpace {
             };
             // The store itself keeps a file open that is no copy.
             if if file.is_copy { !is_open_elsewhere(file.mapped.file()) } else { !self.pins.protects(&id) } {
-                unused.push((!file.is_copy, used, Victim::File(id), bytes));
+                unused.push((file.awaits_write(), used, Victim::File(id), bytes));
             }
         }
         let transfers = if min_idle.is_zero() { self.slots.idle() } else { Vec::new() };

@@ -16,7 +16,7 @@ use velo_object::{BlobId, Outboard, PieceSet, Pieces};
 
 use crate::allocator::Allocator;
 use crate::catalog::Catalog;
-use crate::catalog::memory::MemoryFile;
+use crate::catalog::memory::{MemoryFile, Outlook};
 use crate::dir::FileKind;
 use crate::error::At as _;
 use crate::hashing::{Hasher, holes};
@@ -35,6 +35,8 @@ use crate::{StoreError, StoreOptions};
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Time before a file that the disks have refused is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The delay of a version that may soon be replaced, as a multiple of the usual one.
+const CHANGING_DELAY_FACTOR: u32 = 60;
 /// Concurrent writes to one file, which keep the queue of a disk busy.
 const WRITE_THREADS: usize = 4;
 
@@ -151,12 +153,16 @@ impl WriteBehind {
             self.write_pinned();
             self.follow_transfers();
             // Only files that a disk has can make room for the next transfer.
-            let unwritten = self.catalog.memory.select(|file| !file.is_copy);
+            let unwritten = self.catalog.memory.select(MemoryFile::awaits_write);
             let is_urgent =
                 unwritten.iter().map(|(_, bytes)| bytes).sum::<u64>() > self.shared.volumes.memory_bytes / 2;
             let started = Instant::now();
             self.write_due(|_, file| {
-                started.elapsed() < CHECK_INTERVAL && (is_urgent || file.since.elapsed() >= self.delay)
+                let delay =
+                    self.delay * if file.outlook == Outlook::Changing { CHANGING_DELAY_FACTOR } else { 1 };
+                file.awaits_write()
+                    && started.elapsed() < CHECK_INTERVAL
+                    && (is_urgent || file.since.elapsed() >= delay)
             });
         }
     }

@@ -14,6 +14,12 @@ use crate::store::Store;
 use crate::{Claim, OwnedRoot, Owner, RemovalStats, Root, StoreError, TemporaryRoot};
 
 impl Store {
+    /// Marks a blob as the next version of others. Those that are only cache in the memory tier never go to a disk, and
+    /// the new one goes there late.
+    pub fn supersede(&self, new: &BlobId, old: &[BlobId]) {
+        self.0.catalog.memory.supersede(new, old);
+    }
+
     /// Returns an empty hold.
     pub fn hold(&self) -> Hold {
         Hold::new(&self.0.catalog)

@@ -153,6 +153,11 @@ impl Velod {
         expect!(self.request(Request::EvictLast(blobs)), "evict last", Response::Done => ())
     }
 
+    /// Marks a blob as the next version of others.
+    pub(crate) async fn supersede(&self, new: BlobId, old: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.request(Request::Supersede(new, old)), "supersede", Response::Done => ())
+    }
+
     /// Lists the roots of all kinds.
     pub(crate) async fn roots(&self) -> Result<Vec<velo_socket::Root>, VelodError> {
         let mut roots: Vec<velo_socket::Root> = Vec::new();

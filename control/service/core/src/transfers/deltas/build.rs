@@ -1,4 +1,4 @@
-//! Builds a version from a local chain, and adds it to the store. velod hashes the result.
+//! Builds a version from a local chain, and adds it to the store. The result is hashed.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Semaphore;
+use velo_files::cores::{Buffers, parallel_map};
 use velo_files::{FileError, Version};
-use velo_object::{BlobId, Delta, Outboard, Pieces, SizedBlob};
-use velo_peers::versions::{Chain, Recipe};
+use velo_object::{BlobId, Delta, Outboard, PIECE_BYTES, Pieces, SizedBlob, chaining_value};
+use velo_peers::versions::{Chain, Name, Recipe};
 use velo_runtime::keyed_lock::KeyedLock;
-use velo_socket::{ErrorCode, Priority};
+use velo_socket::{DraftUpdate, ErrorCode, MAX_DRAFT_VALUES, PieceValues, Priority};
 
-use crate::velod::{Velod, VelodError};
+use crate::velod::{DraftLink, Velod, VelodError};
 
 /// Maximum number of concurrent builds for blocked readers, and of all other builds.
 const MAX_BUILDS: usize = 4;
@@ -113,6 +114,58 @@ impl Builder {
                 .is_some()
         };
         let root = crate::velod::TemporaryRoot::begin(&self.velod).await?;
+        // An image stays on the disks, where it is sparse and can share the extents of its base.
+        let is_for_memory = recipe.links().any(|link| matches!(link.name, Name::Tensors { .. }))
+            && size_bytes > PIECE_BYTES
+            && size_bytes <= self.velod.status().await?.memory_bytes();
+        let mut stored = None;
+        if is_for_memory {
+            match self.store_as_draft(Arc::clone(&version), on_progress.clone()).await {
+                Err(error) if !error.is_bad_data() => {
+                    tracing::debug!(%error, "cannot build a version in memory")
+                }
+                result => stored = Some(result?),
+            }
+        }
+        let stored = match stored {
+            Some(stored) => stored,
+            None => self.store_on_disk(version, on_progress).await?,
+        };
+        if stored != target {
+            root.release(&[stored]).await?;
+            return Err(BuildError::WrongResult(stored));
+        }
+        if is_for_memory {
+            self.velod.supersede(target, recipe.blobs()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes a version like a download, which goes into the memory tier if that has space.
+    async fn store_as_draft(
+        &self,
+        version: Arc<Version>,
+        on_progress: impl Fn(u64) -> bool + Send + Sync + 'static,
+    ) -> Result<BlobId, BuildError> {
+        let SizedBlob { blob, size_bytes } = version.sized_blob();
+        let key = BlobId::from_bytes(blake3::derive_key("velo/build/1", blob.as_bytes()));
+        let (mut draft, file, _) = DraftLink::open(&self.velod, key, Some(size_bytes), false).await?;
+        let reserve = std::iter::once(0..Pieces::new(size_bytes).count()).collect();
+        draft.update(DraftUpdate { reserve, ..DraftUpdate::default() }).await?;
+        for written in
+            blocking(move || write_pieces(&version, &file, &on_progress)).await?.chunks(MAX_DRAFT_VALUES)
+        {
+            draft.update(DraftUpdate { written: written.to_vec(), ..DraftUpdate::default() }).await?;
+        }
+        Ok(draft.commit(size_bytes).await?.blob)
+    }
+
+    async fn store_on_disk(
+        &self,
+        version: Arc<Version>,
+        on_progress: impl Fn(u64) -> bool + Send + Sync + 'static,
+    ) -> Result<BlobId, BuildError> {
+        let size_bytes = version.sized_blob().size_bytes;
         let stored = match self.temporary_file(size_bytes) {
             Some(file) => {
                 let file = blocking(move || write_file(&version, file, &on_progress)).await?;
@@ -128,11 +181,7 @@ impl Builder {
                 }
             }
         };
-        if stored.blob != target {
-            root.release(&[stored.blob]).await?;
-            return Err(BuildError::WrongResult(stored.blob));
-        }
-        Ok(())
+        Ok(stored.blob)
     }
 
     /// Opens a chain whose deltas may have further bases among `others`.
@@ -177,13 +226,35 @@ async fn blocking<T: Send + 'static>(
     velo_runtime::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
+fn threads() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get().min(MAX_THREADS))
+}
+
+/// Writes a version of several pieces, and returns their chaining values.
+fn write_pieces(
+    version: &Version,
+    file: &File,
+    on_progress: &(dyn Fn(u64) -> bool + Sync),
+) -> Result<PieceValues, BuildError> {
+    let pieces = Pieces::new(version.sized_blob().size_bytes);
+    let write = |buffer: &mut [u8], index: u64| {
+        if !on_progress(pieces.len(index)) {
+            return Err(FileError::Cancelled.into());
+        }
+        let piece = &mut buffer[..pieces.len(index) as usize];
+        version.read(index, 0, piece)?;
+        file.write_all_at(piece, pieces.range(index).start)?;
+        Ok(chaining_value(index, piece))
+    };
+    parallel_map(pieces.count(), threads(), &Buffers::default(), &write)
+}
+
 fn write_file(
     version: &Version,
     file: File,
     on_progress: &(dyn Fn(u64) -> bool + Sync),
 ) -> Result<File, BuildError> {
-    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(MAX_THREADS));
-    version.write_unverified(&file, threads, on_progress)?;
+    version.write_unverified(&file, threads(), on_progress)?;
     // The store links only read-only files.
     file.set_permissions(Permissions::from_mode(0o444))?;
     Ok(file)
