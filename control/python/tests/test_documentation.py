@@ -1,4 +1,4 @@
-"""Runs the examples of the README and of docs/guides/python.md as they are written.
+"""Runs the examples of the README and of the guides for Python as they are written.
 
 A library behind ``python`` in the first line of a block is one that only `tests/run --full` installs.
 """
@@ -10,13 +10,14 @@ from typing import Any, Dict, List, Tuple
 
 import numpy
 import pytest
+from models import make_kind
 from safetensors.numpy import save_file
 
 import velo
 from velo import Node
 
 PACKAGE = Path(__file__).parents[1]
-PAGES = [PACKAGE / "README.md", PACKAGE.parents[1] / "docs/guides/python.md"]
+PAGES = [PACKAGE / "README.md", *(PACKAGE.parents[1] / f"docs/guides/{name}.md" for name in ("python", "checkpoints"))]
 
 
 def examples(page: Path) -> List[Tuple[str, str]]:
@@ -37,6 +38,8 @@ def test_examples(page: Path, first: Node, tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "llama-3").mkdir()
     (tmp_path / "llama-3/config.json").write_text("{}")
     save_file({"layer": numpy.ones((300, 200))}, tmp_path / "llama-3/model.safetensors")
+    if page.name != "README.md" and importlib.util.find_spec("transformers"):
+        make_kind(tmp_path / "llama-3", "tied", 1)
     (tmp_path / "measurements").mkdir()
     (tmp_path / "measurements/2026.csv").write_text("a,b\n1,2\n")
     velo.put("measurements", "data/measurements")
@@ -51,5 +54,7 @@ def test_examples(page: Path, first: Node, tmp_path: Path, monkeypatch: pytest.M
         exec(compile(code, str(page), "exec"), names)
     if page.name == "README.md":
         assert (tmp_path / "copy/model.safetensors").read_bytes() == (tmp_path / "llama-3/model.safetensors").read_bytes()
-    if importlib.util.find_spec("pandas"):
+    if "model" in names:
+        assert names["model"].lm_head.weight is names["model"].model.embed_tokens.weight
+    if "pandas" in names:
         assert names["table"].to_dict("list") == {"a": [1], "b": [2]}

@@ -19,7 +19,7 @@ from safetensors.numpy import save_file
 import velo
 import velo.sglang
 import velo.vllm
-from velo import Node, local, safetensors, vllm_compiled
+from velo import Node, engines, local, safetensors, vllm_compiled
 from velo.engines import prepare
 
 TRANSFORMERS, MISTRAL = ["embedding", "steps", "output"], ["embedding"]
@@ -96,7 +96,7 @@ def test_the_index_of_an_absent_layout_is_ignored(model: Path, tmp_path: Path) -
 
 def test_a_reload_follows_the_name_or_the_new_path(model: Path, tmp_path: Path, new_name: str) -> None:
     loaded: Dict[str, Any] = {}
-    module = SimpleNamespace(load_weights=loaded.update)
+    module = SimpleNamespace(load_weights=loaded.update, parameters=list)
     velo.publish({"old": numpy.ones(1)}, new_name)
     vllm_loader(weights=new_name).load_weights(module, config("."))
     assert list(loaded) == ["old"]
@@ -189,10 +189,10 @@ def test_changed_methods_are_not_hooked(
         velo.sglang.register.__wrapped__()
 
 
-def test_the_variable_names_only_the_initial_weights_of_sglang(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_variable_names_only_the_initial_weights(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VELO_WEIGHTS", velo.put(model))
-    monkeypatch.setattr(velo.sglang, "_initial_path", [])
-    assert sglang_names(Path("org/model")) == TRANSFORMERS
+    monkeypatch.setattr(engines, "_initial_path", [])
+    assert sglang_names(Path("org/model")) == vllm_names("org/model", config_format="hf") == TRANSFORMERS
     assert velo.sglang._checkpoint("org/draft") is None
 
 
@@ -204,3 +204,11 @@ def test_new_arguments_of_sglang_are_passed_on_or_refused(model: Path, tmp_path:
     assert sglang_names(tmp_path, startup_prefetch_active=True) == TRANSFORMERS
     with pytest.raises(velo.InvalidError, match="unknown arguments"):
         sglang_names(tmp_path, new=2)
+
+
+def test_shards_that_the_model_ignores_are_left_out(model: Path, tmp_path: Path) -> None:
+    prepare(velo.put(model), tmp_path)
+    for unused, expected in ((["output", "steps"], TRANSFORMERS[:2]), (TRANSFORMERS, TRANSFORMERS)):
+        module = SimpleNamespace(is_unused_checkpoint_weight=unused.__contains__)
+        loaded = dict(vllm_loader().get_all_weights(config(tmp_path, config_format="hf"), module))
+        assert list(loaded) == expected and not loaded["embedding"].flags.writeable

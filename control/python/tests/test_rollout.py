@@ -1,13 +1,15 @@
 """The order of an update and its failures, on a real node. The tests of the engines cover their own steps."""
 
 import logging
-from typing import List, Optional, Set
+from pathlib import Path
+from typing import Any, List, Optional, Set
 
 import numpy
 import pytest
+from safetensors.numpy import save_file
 
 import velo
-from velo import Node, rollout
+from velo import Node, rollout, sglang_follow
 from velo.transfers import Source
 from velo.versions import Version
 
@@ -89,10 +91,28 @@ def test_a_failed_pause_is_undone(first: Node, new_name: str) -> None:
     assert "connection reset" in str(follower.error) and not server.is_paused and not server.loads
 
 
-def test_a_fused_parameter_needs_all_its_parts(first: Node, new_name: str) -> None:
-    tensors = {name: numpy.zeros(3) for name in ["l.0.q.weight", "l.0.k.weight", "l.1.qk.weight", "l.2.q.weight"]}
-    version = Version(Source(first), velo.publish(tensors, new_name, node=first))
-    fused = {"qk": ["q", "k"]}
-    version.check_fused(["l.0.qk.weight", "l.1.qk.weight"], fused)
-    with pytest.raises(velo.VeloError, match=r"lacks the tensor l\.2\.k\.weight"):
-        version.check_fused(["l.2.qk.weight"], fused)
+def test_a_version_takes_the_ties_of_the_loaded_model(first: Node, new_name: str) -> None:
+    def version(**values: int) -> Version:
+        tensors = {f"{name}.weight": numpy.full(3, value) for name, value in values.items()}
+        return Version(Source(first), velo.publish(tensors, new_name, node=first))
+
+    forms = [{"wte": 1}, {"wte": 1, "lm_head": 1}, {"lm_head": 1}]
+    for loaded in (version(**form).schema for form in forms[:2]):
+        for new in (version(**form) for form in forms):
+            new.tie_like(loaded)
+            assert new.schema.keys() == loaded.keys()
+        with pytest.raises(velo.InvalidError, match="ties them"):
+            version(wte=1, lm_head=2).tie_like(loaded)
+
+
+def test_sglang_gets_no_other_types_or_shapes(first: Node, new_name: str, tmp_path: Path) -> None:
+    model = {"weight": numpy.ones(3, "int8"), "scale": numpy.ones(3, "float16")}
+    save_file(model, tmp_path / "model.safetensors")
+
+    def check(**tensors: Any) -> None:
+        sglang_follow._check(Version(Source(first), velo.publish(tensors, new_name, node=first)), tmp_path)
+
+    check(weight=model["weight"], scale=numpy.ones(3))
+    for weight, reason in (({}, "lacks"), ({"weight": numpy.ones(3)}, "type"), ({"weight": numpy.ones(4, "int8")}, "shape")):
+        with pytest.raises(velo.InvalidError, match=reason):
+            check(scale=model["scale"], **weight)

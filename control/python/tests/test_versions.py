@@ -1,12 +1,14 @@
 import io
+import json
 import tempfile
 from pathlib import Path
 from typing import Any, Dict, Optional
 
 import numpy
 import pytest
-from cluster import received_bytes, wait_until
+from cluster import Running, cluster_of, received_bytes, wait_until
 from safetensors.numpy import load as load_bytes
+from safetensors.numpy import save_file
 
 import velo
 from velo import Node, publishing, safetensors
@@ -102,3 +104,50 @@ def test_a_state_dict_of_torch(first: Node, second: Node, new_name: str) -> None
     tensors.update(tied=matrix, transposed=matrix.T, column=matrix[:, 1], corner=matrix[:1, 1], empty=torch.empty(0, 3))
     found = velo.load_file(velo.publish(tensors, new_name, node=first), "torch", node=second)
     torch.testing.assert_close(found, dict(tensors), rtol=0, atol=0)
+
+
+def test_a_follower_with_a_memory_tier_writes_only_what_is_pinned(tmp_path: Path) -> None:
+    """The first version is a directory. Each later one changes 2 % of the values, and the tier holds five."""
+    tensors, random = weights(), numpy.random.default_rng(13)
+    size = sum(tensor.nbytes for tensor in tensors.values())
+    (tmp_path / "model").mkdir()
+    save_file(tensors, tmp_path / "model/model.safetensors")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        trainer = Running(tmp_path / "trainer")
+        host = Running(tmp_path / "host", f'[store]\nmemory = "170MB"\nmemory_dir = "{memory}"\n')
+        with cluster_of([trainer, host]):
+
+            def written_bytes() -> int:
+                pids = [json.loads((host.node.data_dir / f"run/{name}.json").read_text())["pid"] for name in ("velod", "control")]
+                return sum(int(Path(f"/proc/{pid}/io").read_text().split("write_bytes:")[1].split()[0]) for pid in pids)
+
+            velo.load_file(velo.put(tmp_path / "model", "policy", node=trainer.node), node=host.node)
+            wait_until("the name is known", lambda: publishing.history(host.node, "policy"))
+            versions = velo.follow("policy", "numpy", every=0.02, node=host.node)
+            served = next(versions)
+            written = written_bytes()
+            for _ in range(20):
+                received = received_bytes(host.node)
+                for at in range(8):
+                    tensors[f"layer.{at}"].view("int32").reshape(-1)[random.integers(10**6, size=20_000)] += 1
+                id = velo.publish(tensors, "policy", keep=3, node=trainer.node)
+                served.update(next(versions))
+                assert received_bytes(host.node) - received < 0.1 * size
+            share = (written_bytes() - written) / 20 / size
+            print(f"a step writes {share:.3f} of the model")
+            assert share < 0.25
+            assert all((served[name] == tensor).all() for name, tensor in tensors.items())
+            host.run("pin", id)
+            assert [path.stat().st_size > size for path in host.node.data_dir.glob(f"store/blobs/*/{id[5:]}")] == [True]
+
+
+def test_a_follower_maps_few_versions(first: Node, new_name: str) -> None:
+    tensors = {str(at): numpy.random.default_rng(at).random(20_000) for at in range(16)}
+    versions, served, ids = velo.follow(new_name, "numpy", every=0.01, node=first), {}, []
+    for step in range(12):
+        for name in list(tensors)[step:]:
+            tensors[name][0] += 1
+        ids.append(velo.publish(tensors, new_name, node=first))
+        served.update(next(versions))
+    assert all((served[name] == tensor).all() for name, tensor in tensors.items())
+    assert sum(id[5:] in Path("/proc/self/maps").read_text() for id in ids) <= 3

@@ -88,7 +88,7 @@ def test_ten_versions_give_the_tokens_of_a_fresh_start(
             tenth = server.completions()
             assert tenth != initial
 
-            # The first version is refused before the pause. The second one fails after most layers were copied.
+            # Both versions are refused before the pause.
             doubled = {name: tensor * 2 for name, tensor in weights.items()}
             publish({name: tensor for name, tensor in weights.items() if name != QUERY})
             wait_until("the version is refused", lambda: QUERY in str(state(server)["error"]))
@@ -128,8 +128,7 @@ def test_ten_versions_give_the_tokens_of_a_fresh_start(
         print(f"{first_token_s:.2f} s, pause {pause_s:.2f} s. Pause for one changed layer: {small_pause_ms} ms")
 
 
-def test_two_workers_refuse_requests_until_their_weights_are_complete(variables: Variables, tmp_path: Path) -> None:
-    """The first version lacks a parameter, so there is no version to return to."""
+def test_two_workers_refuse_an_incomplete_first_version(variables: Variables, tmp_path: Path) -> None:
     make_llama(tmp_path / "llama")
     with two_nodes(tmp_path) as (trainer, host):
         model = velo.put(tmp_path / "llama", node=trainer.node)
@@ -140,8 +139,8 @@ def test_two_workers_refuse_requests_until_their_weights_are_complete(variables:
         with serving(command, tmp_path, shell_of(host.node, tmp_path / "home", {**variables, **more})) as server:
             initial = server.completions()
             velo.publish({name: tensor for name, tensor in doubled.items() if "2.mlp.down" not in name}, NAME, node=trainer.node)
-            wait_until("the update fails", lambda: "incomplete weights" in str(state(server)["error"]))
-            assert not server.is_ready()
+            wait_until("the update fails", lambda: "2.mlp.down" in str(state(server)["error"]))
+            assert server.completions() == initial
             wait_for(server, velo.publish(doubled, NAME, node=trainer.node))
             assert server.is_ready() and server.completions() != initial
             trainer.run("ref", "set", NAME, model)

@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import List, Tuple
 
 import pytest
-from cluster import Running, two_nodes, wait_until
+from cluster import Running, cluster_of, two_nodes, wait_until
 from hub import hub
 from models import counting_compiler, make_llama
 from servers import Completion, Variables, documented, free_port, run, serving, shell_of
+from upstream import Upstream
 
 from velo import Node
 
@@ -51,6 +52,23 @@ def test_load_format(llama: Path, expected: List[Completion], variables: Variabl
         with serving(f"{documented('vllm serve ./')} {EAGER}", tmp_path, shell) as server:
             assert server.completions() == expected
             assert "Loading the weights of tree:" in server.log.read_text()
+
+
+def test_one_command_serves_a_bucket(
+    llama: Path, expected: List[Completion], variables: Variables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (("EC2_METADATA_DISABLED", "true"), ("ACCESS_KEY_ID", "test"), ("SECRET_ACCESS_KEY", "test")):
+        monkeypatch.setenv(f"AWS_{name}", value)
+    model = shutil.copytree(llama, tmp_path / "model")
+    (model / "pytorch_model.bin").write_bytes(bytes(20 << 20))
+    command = documented("python -m velo.vllm_serve ").replace("models/llama-3", "s3://bucket/model/")
+    with Upstream(model) as bucket:
+        running = Running(tmp_path / "node", f'[origin]\nendpoint = "{bucket.url}"\n')
+        with (
+            cluster_of([running]),
+            serving(f"{command} {EAGER}", tmp_path, shell_of(running.node, tmp_path / "home", variables)) as server,
+        ):
+            assert server.completions() == expected and bucket.sent_bytes < 20 << 20
 
 
 def test_compiled_programs(llama: Path, variables: Variables, tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from .lazy import open
 from .node import Node
 from .progress import Progress
 from .publishing import publish
-from .tensors import load_file, load_into, stream_file
+from .tensors import load_file, load_into, load_model, stream_file
 from .versions import follow
 
 __all__ = [
@@ -40,6 +40,7 @@ __all__ = [
     "get",
     "load_file",
     "load_into",
+    "load_model",
     "open",
     "publish",
     "publish_distributed",

@@ -16,14 +16,13 @@ from .errors import InvalidError, NotFoundError, UnreachableError
 from .local import NoSocket, Velod
 from .node import Node
 from .progress import OnProgress, Progress
+from .sharing import MAP_NORESERVE, SharedMapping
 from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .trees import Entry, Tree
 
 _BUFFER_BYTES = 128 << 10
 # Files up to this size are stored together (`velo_object::PACKED_FILE_BYTES`).
 PACKED_BYTES = 128 << 10
-# Python has this since 3.13. The number is that of x86 and ARM.
-_MAP_NORESERVE: int = getattr(mmap, "MAP_NORESERVE", 0x4000)
 
 
 class Extent(NamedTuple):
@@ -39,10 +38,17 @@ class Extent(NamedTuple):
             return memoryview(b"")
         before = self.offset % mmap.ALLOCATIONGRANULARITY
         # Reserve no swap space, because few pages will be modified.
-        flags = mmap.MAP_PRIVATE | _MAP_NORESERVE if writable else mmap.MAP_SHARED
+        flags = mmap.MAP_PRIVATE | MAP_NORESERVE if writable else mmap.MAP_SHARED
         protection = mmap.PROT_READ | mmap.PROT_WRITE if writable else mmap.PROT_READ
         mapped = mmap.mmap(self.descriptor, before + self.size, flags=flags, prot=protection, offset=self.offset - before)
         return memoryview(mapped)[before:]
+
+    def map_for_tensors(self, is_shared: bool) -> memoryview:
+        """Maps the range so that its tensors may be changed. ``is_shared`` delays the private mapping until then."""
+        if not is_shared or self.size == 0:
+            return self.map(writable=True)
+        before = self.offset % mmap.ALLOCATIONGRANULARITY
+        return memoryview(SharedMapping(self.descriptor, before + self.size, self.offset - before))[before:]
 
 
 class Raw(io.RawIOBase):

@@ -11,8 +11,7 @@ import contextlib
 import zlib
 from typing import Any, Callable, Dict, List, Mapping, NamedTuple, Optional, Set, Tuple, TypeVar
 
-from . import command, publishing
-from .contents import PACKED_BYTES
+from . import publishing
 from .errors import InvalidError, NotFoundError, UnreachableError, VeloError, from_code
 from .node import Node
 from .transfers import in_url
@@ -81,20 +80,14 @@ def publish_distributed(
 
     def store() -> List[Dict[str, Any]]:
         if share:
-            # Smaller files would have to be packed together on one node.
-            id, size = publishing.store(own_node, share, None, _base(own_node, name, path), PACKED_BYTES + 1)
-            files.append({"path": path, "id": id, "size_bytes": size})
+            files.append(publishing.store_share(own_node, share, path, _base(own_node, name, path)))
         return files
 
     try:
-        request = {"files": [file for stored in _on_all_ranks(group, store) for file in stored]}
-        route = f"/v1/trees?name={in_url(name)}"
-        id = _on_all_ranks(group, lambda: str(own_node.ask("POST", route, request)["id"]))[0]
+        shares = [file for stored in _on_all_ranks(group, store) for file in stored]
+        id = _on_all_ranks(group, lambda: publishing.pin_directory(own_node, name, shares))[0]
     finally:
-        # The pin of the version keeps the file from now on.
-        for file in files:
-            with contextlib.suppress(VeloError):
-                command.run(own_node, ["unpin", file["id"]])
+        publishing.unpin_shares(own_node, files)
     _on_all_ranks(group, lambda: own_node.ask("PUT", f"/v1/refs/{in_url(name)}", {"id": id}) if rank == 0 else None)
     if keep is not None and _has_seen(own_node, name, id):
         publishing.remove_old_versions(own_node, name, keep)
@@ -186,12 +179,14 @@ def _sample(tensor: Any) -> int:
 
 
 def _base(node: Node, name: str, path: str) -> Optional[str]:
-    """Returns the file at this path in the current version, if the node has it."""
+    """Returns the file at this path in the current version, or else all of that version, if the node has it."""
     for version in publishing.history(node, name)[:1]:
         with contextlib.suppress(InvalidError, NotFoundError, UnreachableError):
             for entry in node.ask("GET", f"/v1/trees/{in_url(version)}")["entries"]:
                 if entry["path"] == path and publishing.is_local_blob(node, entry["id"]):
                     return str(entry["id"])
+        if publishing.is_local_model(node, version):
+            return version
     return None
 
 

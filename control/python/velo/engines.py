@@ -12,7 +12,7 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import Any, BinaryIO, Dict, Iterator, NamedTuple, Optional, Sequence, Set, Tuple
+from typing import Any, BinaryIO, Dict, Iterator, List, NamedTuple, Optional, Sequence, Set, Tuple
 
 from . import contents, tensors, transfers
 from .errors import InvalidError, VeloError
@@ -35,6 +35,8 @@ _OTHER_WEIGHTS = ("pytorch_model*.bin", "consolidated*.pt*", "*.gguf")
 _COPY_BYTES = 4 << 20
 
 _log = logging.getLogger("velo")
+# The path of the first model that this process loads.
+_initial_path: List[str] = []
 
 
 class Checkpoint(NamedTuple):
@@ -58,22 +60,40 @@ class Checkpoint(NamedTuple):
         return cls(what, record.get("wait", DEFAULT_WAIT_S))
 
     def stream(
-        self, log: logging.Logger, *, prefer_mistral: bool = False, token: Optional[str] = None, select: Optional[Select] = None
+        self,
+        log: logging.Logger,
+        *,
+        prefer_mistral: bool = False,
+        token: Optional[str] = None,
+        select: Optional[Select] = None,
+        is_unused: Optional[Select] = None,
     ) -> Iterator[Tuple[str, Any]]:
         """Streams the tensors. They are mapped: a rank that needs a part of one reads only that.
 
         :param prefer_mistral: selects the layout of Mistral if the model has its weights twice.
         :param token: replaces the user's Hugging Face token.
         :param select: the tensors that this rank needs.
+        :param is_unused: the tensors that the model ignores. Files with no others are left out.
         """
         started = time.monotonic()
-        stream = tensors.stream_in_order(Source(Node(), self.wait, token=token), self.what, "torch", prefer_mistral, select)
+        stream = tensors.stream_in_order(
+            Source(Node(), self.wait, token=token), self.what, "torch", prefer_mistral, select, is_unused
+        )
 
         def timed() -> Iterator[Tuple[str, Any]]:
             yield from stream
             log.info("Loading the weights of %s took %.2f seconds", self.what, time.monotonic() - started)
 
         return timed()
+
+
+def weights_of_environment(path: str) -> Optional[str]:
+    """Returns ``VELO_WEIGHTS`` for the first model of this process. It applies neither to drafts nor to updates."""
+    weights = os.environ.get("VELO_WEIGHTS")
+    if not weights or _initial_path not in ([], [path]):
+        return None
+    _initial_path[:] = [path]
+    return weights
 
 
 def is_partial(folder: StrPath) -> bool:
@@ -116,7 +136,9 @@ def prepare(
     else:
         listing, tree = content, content.tree()
     if tree is None:
-        raise InvalidError(f"{what} is not a model: name its directory", "invalid")
+        raise InvalidError(
+            f"{what} is not a model: name its directory. Published tensors need that of their original model", "invalid"
+        )
     shards = {path for layout in Layouts.find(source, tree, "", what) for path in layout}
     patterns = [_FILE, *([exclude] if isinstance(exclude, str) else exclude)]
     complete = {
@@ -219,6 +241,16 @@ def _write_record(folder: Path, record: Dict[str, Any]) -> None:
     temporary.replace(folder / _FILE)
 
 
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options of :func:`prepare` that all commands have."""
+    exclude = "leave out files that the engine does not read, such as 'original/*'; may be repeated"
+    parser.add_argument("--exclude", action="append", default=[], metavar="PATTERN", help=exclude)
+    wait = "how long this command and the engine wait for a node that has the content (default: %(default)g)"
+    parser.add_argument("--wait", type=float, default=DEFAULT_WAIT_S, metavar="SECONDS", help=wait)
+    partial = "with pipeline or expert parallelism in vLLM, fetch only the tensors that the ranks of a host need"
+    parser.add_argument("--partial", action="store_true", help=partial)
+
+
 def main(module: str) -> None:
     """Runs :func:`prepare` as ``python -m MODULE``."""
     parser = argparse.ArgumentParser(
@@ -226,12 +258,7 @@ def main(module: str) -> None:
     )
     parser.add_argument("model", help="a name or an id of a directory, or a URL")
     parser.add_argument("folder", help="where to write it")
-    exclude = "leave out files that the engine does not read, such as 'original/*'; may be repeated"
-    parser.add_argument("--exclude", action="append", default=[], metavar="PATTERN", help=exclude)
-    wait = "how long this command and the engine wait for a node that has the content (default: %(default)g)"
-    parser.add_argument("--wait", type=float, default=DEFAULT_WAIT_S, metavar="SECONDS", help=wait)
-    partial = "with pipeline or expert parallelism in vLLM, fetch only the tensors that the ranks of a host need"
-    parser.add_argument("--partial", action="store_true", help=partial)
+    add_options(parser)
     lazy = "fetch no weights of a URL now; the engine then needs access to it, and fails if it has changed"
     parser.add_argument("--lazy", action="store_true", help=lazy)
     arguments = parser.parse_args()

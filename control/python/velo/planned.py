@@ -33,6 +33,7 @@ class PlannedFile:
         self.ranges = deque([(0, 8), (8, _UNKNOWN_SIZE)] if ranges is None else ranges)
         self.mapped = MappedFile(memoryview(b""), 0)
         self.is_complete = self.size == 0
+        self.is_shared = False
         self.descriptor: Optional[int] = None
         self.seen: Dict[int, str] = {}
         """The hashes of the pieces that were ready before the file was verified."""
@@ -87,8 +88,7 @@ class PlannedFile:
         """Maps another file, and owns its descriptor. Earlier mappings stay valid."""
         self.close()
         self.descriptor, self.size, self._ready = extent.descriptor, extent.size, []
-        # torch does not support read-only memory.
-        self.mapped = MappedFile(extent.map(writable=True), extent.offset)
+        self.mapped = MappedFile(extent.map_for_tensors(self.is_shared), extent.offset)
         self.is_complete = is_complete
 
     def close(self) -> None:

@@ -8,9 +8,10 @@ import logging
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Iterator, List, Mapping, Optional, Tuple
+from typing import Any, Dict, Iterator, List, Mapping, Optional, Tuple
 
 from . import command, safetensors
+from .contents import PACKED_BYTES
 from .errors import InvalidError, NotFoundError, VeloError
 from .local import NoSocket, Velod
 from .node import Node
@@ -43,11 +44,14 @@ def publish(
     :raises VeloError: its ``code`` identifies the cause.
     """
     check_keep(keep)
+    for key, tensor in tensors.items():
+        if not hasattr(tensor, "dtype"):
+            raise InvalidError(f"{key} is no tensor: save the state of a training with velo.checkpoint", "invalid")
     if any(is_distributed(tensor) for tensor in tensors.values()):
         raise InvalidError("the tensors are distributed: call velo.publish_distributed on every rank", "invalid")
     node = node or Node()
     if base is None:
-        base = next((id for id in history(node, name)[:1] if is_local_blob(node, id)), None)
+        base = next((id for id in history(node, name)[:1] if is_local_blob(node, id) or is_local_model(node, id)), None)
     id, _ = store(node, tensors, name, base)
     remove_old_versions(node, name, keep)
     return id
@@ -99,6 +103,33 @@ def is_local_blob(node: Node, id: str) -> bool:
         os.close(velod.open(id).descriptor)
         return id.startswith("blob:")
     return False
+
+
+def is_local_model(node: Node, id: str) -> bool:
+    """Whether the id names a directory with safetensors files, all of which the node has."""
+    if not id.startswith("tree:") or not is_local_blob(node, id.replace("tree:", "blob:")):
+        return False
+    shards = [entry for entry in node.ask("GET", f"/v1/trees/{id}")["entries"] if entry["path"].endswith(".safetensors")]
+    return bool(shards) and all(is_local_blob(node, entry["id"]) for entry in shards)
+
+
+def store_share(node: Node, tensors: Mapping[str, Any], path: str, base: Optional[str] = None) -> Dict[str, Any]:
+    """Stores and pins one file of a directory that several nodes write. Returns its entry for :func:`pin_directory`."""
+    # Smaller files would have to be packed together on one node.
+    id, size = store(node, tensors, None, base, PACKED_BYTES + 1)
+    return {"path": path, "id": id, "size_bytes": size}
+
+
+def pin_directory(node: Node, name: str, files: List[Dict[str, Any]]) -> str:
+    """Pins a directory as a version of a name, which keeps those of its files that the node has. Returns its id."""
+    return str(node.ask("POST", f"/v1/trees?name={in_url(name)}", {"files": files})["id"])
+
+
+def unpin_shares(node: Node, files: List[Dict[str, Any]]) -> None:
+    """Ends the pins of :func:`store_share`."""
+    for file in files:
+        with contextlib.suppress(VeloError):
+            command.run(node, ["unpin", file["id"]])
 
 
 def _create_in_store(node: Node, size: int) -> Optional[int]:

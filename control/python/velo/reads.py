@@ -50,7 +50,10 @@ def takes_plans(node: Node) -> bool:
 class Reader:
     """Reads the files of a plan one after the other. They belong to a tree or an import, or are blobs."""
 
-    def __init__(self, source: Source, tree: Optional[Tree] = None, listing: Optional[Import] = None) -> None:
+    def __init__(
+        self, source: Source, tree: Optional[Tree] = None, listing: Optional[Import] = None, is_shared: bool = False
+    ) -> None:
+        self._is_shared = is_shared
         self._source = source
         self._tree = tree
         self._listing = listing
@@ -86,6 +89,7 @@ class Reader:
         """Sets the files to read. Those of an earlier plan must be finished."""
         self._files, self._position, self._next_update = deque(files), 0, 0.0
         for file in self._files:
+            file.is_shared = self._is_shared
             file.seen = self._seen.setdefault(file.entry.path, {})
         sizes = (file.entry.size if file.whole else sum(end - start for start, end in file.ranges) for file in self._files)
         self._total = sum(sizes) if reports_progress else None

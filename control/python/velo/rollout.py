@@ -85,6 +85,13 @@ class Rollout:
         while not stopped.wait(_POLL_INTERVAL_S):
             self.step()
 
+    def adopt(self) -> None:
+        """Takes over a recent version with which the server has started."""
+        with contextlib.suppress(NotFoundError):
+            history = self._node.ask("GET", f"/v1/refs/{in_url(self.name)}")["history"]
+            versions = (_NameVersion(version["id"], version["version"]) for version in history)
+            self._running = next((version for version in versions if self._server.runs(version.id)), None)
+
     def step(self) -> None:
         """Loads the current version if that is due. A failure is logged and kept in ``error``."""
         before = self.state()

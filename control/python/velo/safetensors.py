@@ -8,6 +8,7 @@ import math
 from typing import Any, BinaryIO, Callable, Dict, Iterator, List, Mapping, NamedTuple, Optional, Tuple
 
 from .errors import InvalidError
+from .sharing import guarded_tensor
 
 _MAX_HEADER_BYTES = 100_000_000
 
@@ -55,6 +56,13 @@ class TensorInfo(NamedTuple):
     shape: Tuple[int, ...]
     start: int
     end: int
+
+    def rows(self, first: int, end: int) -> TensorInfo:
+        """Describes a range of the first dimension of a tensor that is not empty."""
+        row_bytes = (self.end - self.start) // self.shape[0]
+        return self._replace(
+            shape=(end - first, *self.shape[1:]), start=self.start + first * row_bytes, end=self.start + end * row_bytes
+        )
 
 
 class MappedFile(NamedTuple):
@@ -188,7 +196,8 @@ def _torch() -> TensorFactory:
             raise InvalidError(message, "invalid")
         if tensor.start == tensor.end:
             return torch.empty(shape, dtype=kind)
-        return torch.frombuffer(_aligned(file, tensor, size), dtype=kind).reshape(shape)
+        memory = memoryview(_aligned(file, tensor, size))
+        return (guarded_tensor(memory, kind) if memory.readonly else torch.frombuffer(memory, dtype=kind)).reshape(shape)
 
     return make
 

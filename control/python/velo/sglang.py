@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import functools
 import logging
-import os
-from typing import Any, Callable, Iterator, List, Optional, Tuple, cast
+from typing import Any, Callable, Iterator, Optional, Tuple, cast
 
 from . import engines, hooks
 
@@ -27,8 +26,6 @@ _REMEDY = "write the model with `velo get`"
 _Tensors = Iterator[Tuple[str, Any]]
 
 _log = logging.getLogger("sglang.velo")
-# The path of the first model that this process loads. `VELO_WEIGHTS` applies neither to drafts nor to updates.
-_initial_path: List[str] = []
 
 
 @functools.cache
@@ -47,11 +44,8 @@ def register() -> None:
 def _checkpoint(path: str) -> Optional[engines.Checkpoint]:
     if path.startswith(PATH_PREFIX):
         return engines.Checkpoint(path[len(PATH_PREFIX) :])
-    weights = os.environ.get("VELO_WEIGHTS")
-    if weights and _initial_path in ([], [path]):
-        _initial_path[:] = [path]
-        return engines.Checkpoint(weights)
-    return engines.Checkpoint.of_folder(path)
+    weights = engines.weights_of_environment(path)
+    return engines.Checkpoint(weights) if weights else engines.Checkpoint.of_folder(path)
 
 
 def _tensors(original: Callable[..., _Tensors], loader: Any, source: Any, *arguments: Any, **options: Any) -> _Tensors:
@@ -73,7 +67,8 @@ def _tensors(original: Callable[..., _Tensors], loader: Any, source: Any, *argum
         raise hooks.incompatible(str(error), _REMEDY) from error
     if selects_files:
         raise engines.unsupported(source.model_or_path)
-    tensors = checkpoint.stream(_log, prefer_mistral=load_format == "mistral")
+    is_unused = None if prefix or filter_draft else getattr(source, "is_unused_weight", None)
+    tensors = checkpoint.stream(_log, prefer_mistral=load_format == "mistral", is_unused=is_unused)
     if filter_draft:
         return cast(_Tensors, filter_draft(tensors, prefix, draft))
     return ((f"{prefix}{name}", tensor) for name, tensor in tensors)

@@ -12,7 +12,6 @@ import logging
 import os
 import signal
 import socket
-import sys
 import threading
 import urllib.error
 import urllib.request
@@ -20,13 +19,13 @@ from pathlib import Path
 from typing import Any, Dict, Optional
 from urllib.parse import urlsplit
 
+from . import schemas
 from .errors import InvalidError, UnreachableError, VeloError
 from .node import Node
 from .rollout import Rollout
-from .safetensors import header_end, read_header
 from .sglang import PATH_PREFIX
 from .transfers import Source
-from .versions import Shapes, Version
+from .versions import Version
 
 # Loading a large model takes minutes.
 _TIMEOUT_S = 1800
@@ -59,12 +58,12 @@ class Server:
 
     def stage(self, id: str) -> None:
         """Fetches a version into the page cache. SGLang would silently keep any tensor that it lacks."""
-        version = Version(self._source, id)
+        version = Version(self._source, id, is_shared=True)
         info = self._call("/model_info")
         # After the first update, only the tokenizer's path leads to the original model.
         original = info["tokenizer_path" if info["model_path"].startswith(PATH_PREFIX) else "model_path"]
-        version.check_replaces(_shapes_in(Path(self._model or original)))
-        version.prefault(version.shapes)
+        _check(version, Path(self._model or original))
+        version.prefault(version.schema)
 
     def pause(self) -> None:
         """Returns running requests to the queue, so that their caches can be dropped."""
@@ -91,16 +90,19 @@ class Server:
             raise UnreachableError(f"SGLang does not respond at {self._url}: {error}", "unreachable") from error
 
 
-def _shapes_in(folder: Path) -> Shapes:
-    """Reads the headers of a model's shards. A folder of ``python -m velo.sglang`` has nothing else of them."""
-    shapes = {}
-    for path in folder.glob("model*.safetensors"):
-        with path.open("rb") as file:
-            size = header_end(memoryview(file.peek(8)))
-            shapes.update({tensor.name: tensor.shape for tensor in read_header(memoryview(file.read(size)), sys.maxsize)})
-    if not shapes:
+def _check(version: Version, folder: Path) -> None:
+    """Raises an error unless a version replaces all tensors of the model in a folder."""
+    loaded = schemas.of_folder(folder)
+    if not loaded:
         raise InvalidError(f"{folder} has no model*.safetensors to compare it with: name such a folder with --model", "invalid")
-    return shapes
+    published = version.schema
+    pair = schemas.tied_names({**published, **loaded})
+    config = folder / "config.json"
+    if pair and (pair[1] not in loaded or (config.exists() and json.loads(config.read_bytes()).get("tie_word_embeddings"))):
+        loaded.pop(pair[1], None)
+        version.tie_like(loaded)
+    schemas.check_complete(published, loaded)
+    schemas.check_common(published, loaded)
 
 
 def main() -> None:

@@ -74,7 +74,7 @@ def load_file(
     """
     make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
-    return dict(_open_stream(source, what, shards.weight_paths, make, select, ordered=False))
+    return dict(_open_stream(source, what, shards.weight_paths, make, select, for_engine=False))
 
 
 def stream_file(
@@ -89,7 +89,7 @@ def stream_file(
     """Yields the same tensors as :func:`load_file` one by one with their names, each as soon as it has arrived."""
     make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
-    yield from _open_stream(source, what, shards.weight_paths, make, select, ordered=False)
+    yield from _open_stream(source, what, shards.weight_paths, make, select, for_engine=False)
 
 
 def load_into(
@@ -104,7 +104,8 @@ def load_into(
 
     Each tensor is copied once, as soon as it has arrived. After an error, some of the buffers may have been filled.
 
-    :param buffers: tensors of torch on any device, or arrays of numpy. Shapes and types must be those of the stored ones.
+    :param buffers: tensors of torch on any device, or arrays of numpy. Shapes must be those of the stored ones, and so
+        must types, except that a float may be wider. Tied buffers need to be stored under only one of their names.
         A DTensor gets the shard of this rank, and only the rows of that shard are fetched.
     :raises VeloError: its ``code`` identifies the cause.
     """
@@ -125,15 +126,13 @@ def load_into(
         if not slices or tensor.start == tensor.end:
             return tensor
         shards_of_rank[tensor.name] = slices
-        rows, row_bytes = slices[0], (tensor.end - tensor.start) // tensor.shape[0]
-        start, end = (tensor.start + row * row_bytes for row in (rows.start, rows.stop))
-        return tensor._replace(shape=(rows.stop - rows.start, *tensor.shape[1:]), start=start, end=end)
+        return tensor.rows(slices[0].start, slices[0].stop)
 
     source, make = Source(node or Node(), wait, progress), tensor_factory(framework)
     for name, tensor in _open_stream(source, what, shards.weight_paths, make, buffers.__contains__, False, narrow):
         buffer, slices = buffers[name], shards_of_rank.get(name)
         shape = buffer.shape if slices else tensor.shape
-        if (buffer.shape, buffer.dtype) != (shape, tensor.dtype):
+        if buffer.shape != shape or not _holds(buffer.dtype, tensor.dtype):
             stored, given = f"{tensor.dtype} {list(shape)}", f"{buffer.dtype} {list(buffer.shape)}"
             raise InvalidError(f"{name} of {what} is {stored}, but its buffer is {given}", "invalid")
         if slices:
@@ -149,6 +148,48 @@ def load_into(
         else:
             buffer[...] = tensor
         missing.remove(name)
+    filled = {_place(buffer) for name, buffer in buffers.items() if missing and name not in missing}
+    _require(what, [name for name in missing if _place(buffers[name]) not in filled])
+
+
+def load_model(
+    what: str, model: Any, *, wait: float = DEFAULT_WAIT_S, progress: Optional[OnProgress] = None, node: Optional[Node] = None
+) -> None:
+    """Makes the tensors of :func:`load_file` the weights of a module of torch, without a copy. Tied weights stay tied.
+
+    :raises VeloError: its ``code`` identifies the cause. The model is unchanged if a tensor is missing.
+    """
+    import torch
+
+    own = model.state_dict(keep_vars=True)
+    loaded = load_file(what, "torch", select=own.__contains__, wait=wait, progress=progress, node=node)
+    new: Dict[int, Any] = {}
+    for name, tensor in loaded.items():
+        if tensor.shape != own[name].shape:
+            raise InvalidError(f"{name} of {what} is {list(tensor.shape)}, but the model has {list(own[name].shape)}", "invalid")
+        if id(own[name]) in new and not new[id(own[name])].equal(tensor):
+            raise InvalidError(f"the model ties {name} to another tensor, but they differ in {what}", "invalid")
+        is_parameter = isinstance(own[name], torch.nn.Parameter)
+        new[id(own[name])] = torch.nn.Parameter(tensor, own[name].requires_grad) if is_parameter else tensor
+    _require(what, [name for name, tensor in own.items() if id(tensor) not in new])
+    model.load_state_dict({name: new[id(tensor)] for name, tensor in own.items()}, assign=True)
+
+
+def _holds(buffer: Any, stored: Any) -> bool:
+    """Whether a type has all values of another. Floats of 8 bits mean nothing without their scales."""
+    are_floats = "float" in str(buffer) and "float" in str(stored)
+    return bool(buffer == stored or (are_floats and buffer.itemsize > stored.itemsize > 1))
+
+
+def _place(buffer: Any) -> Tuple[Any, ...]:
+    """Returns a value that is equal for tied buffers."""
+    if not hasattr(buffer, "data_ptr"):
+        return buffer.ctypes.data, buffer.shape, buffer.strides
+    local = buffer.to_local() if is_distributed(buffer) else buffer
+    return local.device, local.data_ptr(), buffer.shape, local.stride()
+
+
+def _require(what: str, missing: List[str]) -> None:
     if missing:
         raise NotFoundError(f"{what} lacks {len(missing)} of the tensors, the first is {min(missing)}", "not_found")
 
@@ -172,18 +213,25 @@ def _local_slices(buffer: Any) -> Optional[List[slice]]:
 
 
 def stream_in_order(
-    source: Source, what: str, framework: str, prefer_mistral: bool, select: Optional[Select] = None
+    source: Source,
+    what: str,
+    framework: str,
+    prefer_mistral: bool,
+    select: Optional[Select] = None,
+    is_unused: Optional[Select] = None,
 ) -> Iterator[Tuple[str, Any]]:
     """Streams tensors in the order of the engines' own loaders: file by file, and by name within a file.
 
     Models rely on this order, for example to pair an FP8 weight with its scale. The files are selected
-    before this returns, so that a wrong name fails before an engine discards its present weights.
+    before this returns, so that a wrong name fails before an engine discards its present weights. A file is left out if
+    ``is_unused`` accepts all its tensors, unless that leaves none. The mappings are shared.
     """
 
     def find_files(source: Source, tree: Tree, path: str, what: str) -> List[str]:
-        return shards.Layouts.find(source, tree, path, what).choose(prefer_mistral)
+        paths = shards.Layouts.find(source, tree, path, what).choose(prefer_mistral)
+        return paths if is_unused is None else shards.needed_paths(source, tree, paths, lambda name: not is_unused(name)) or paths
 
-    return _open_stream(source, what, find_files, tensor_factory(framework), select, ordered=True)
+    return _open_stream(source, what, find_files, tensor_factory(framework), select, for_engine=True)
 
 
 def _open_stream(
@@ -192,7 +240,7 @@ def _open_stream(
     find_files: _FindFiles,
     make: TensorFactory,
     select: Optional[Select],
-    ordered: bool,
+    for_engine: bool,
     narrow: Optional[Narrow] = None,
 ) -> Iterator[Tuple[str, Any]]:
     if select is not None and not callable(select):
@@ -206,9 +254,9 @@ def _open_stream(
         return tensor if select is not None and select(tensor.name) else None
 
     def stream() -> Iterator[Tuple[str, Any]]:
-        with Reader(source, weights.tree, listing) as reader:
+        with Reader(source, weights.tree, listing, is_shared=for_engine) as reader:
             parts = None if select is None else narrow or selected
-            yield from _unique(what, incoming_tensors(reader, weights.files, make, parts, by_name=ordered))
+            yield from _unique(what, incoming_tensors(reader, weights.files, make, parts, by_name=for_engine))
 
     # The ranges of a running import have no id yet, with which the client of a server could verify them.
     is_listed = transfers.is_url(what) and takes_plans(source.node)

@@ -5,20 +5,20 @@ from __future__ import annotations
 import mmap
 import os
 import time
-from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Tuple
+from typing import Any, Dict, Iterable, Iterator, List, NamedTuple, Optional, Tuple
 
-from . import safetensors
+from . import safetensors, schemas
 from .errors import InvalidError, NotFoundError, UnreachableError
 from .node import Node
 from .publishing import publish as publish
 from .safetensors import MappedFile, TensorFactory, TensorInfo
+from .schemas import Schema
+from .sharing import SharedMapping
 from .tensors import Weights
 from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .waiting import pause
 
 _COMPARED_BYTES = 1 << 20
-
-Shapes = Mapping[str, Tuple[int, ...]]
 
 
 def follow(
@@ -27,7 +27,7 @@ def follow(
     """Yields all tensors of the current version of a name, and then those that changed in each new version.
 
     It runs until the caller stops. A version that is replaced before it was fetched is left out. The tensors are those of
-    :func:`velo.load_file`.
+    :func:`velo.load_file`, or copies if few have changed, so that the caller keeps the files of at most two versions.
 
     :param every: the polling interval in seconds.
     :param wait: how many seconds to wait for a node that has the content, and for this node if it restarts.
@@ -35,6 +35,8 @@ def follow(
     make = safetensors.tensor_factory(framework)
     source = Source(node or Node(), wait)
     old: Optional[Version] = None
+    # The version from which the caller maps each tensor.
+    mapped: Dict[str, str] = {}
     lost_since: Optional[float] = None
     while True:
         try:
@@ -48,8 +50,16 @@ def follow(
                 raise
             new = old
         if new is not old:
-            yield dict(new.tensors(new.changed_since(old), make))
+            names = new.changed_since(old)
             old = new
+            mapped = {name: mapped[name] for name in mapped.keys() & new.schema.keys() - set(names)}
+            if len(set(mapped.values())) < 2 and 2 * new.size(names) > new.size(new.schema):
+                mapped.update(dict.fromkeys(names, new.id))
+                yield dict(new.tensors(names, make))
+            else:
+                yield {
+                    name: tensor.copy() if framework == "numpy" else tensor.clone() for name, tensor in new.tensors(names, make)
+                }
         pause(every)
 
 
@@ -57,20 +67,21 @@ class _Tensor(NamedTuple):
     info: TensorInfo
     file: MappedFile
     published: memoryview
-    """Its bytes in a second mapping, because the caller may change those in ``file``."""
+    """Its bytes without the changes of the caller."""
 
 
 class Version:
     """The mapped tensors of a safetensors file or a model directory. They stay readable after an eviction."""
 
-    def __init__(self, source: Source, id: str) -> None:
+    def __init__(self, source: Source, id: str, is_shared: bool = False) -> None:
         self.id = id
         self._tensors: Dict[str, _Tensor] = {}
         self._files: List[MappedFile] = []
         extents = Weights.find(source, id).fetch(source)
         try:
             for extent in extents:
-                file, published = MappedFile(extent.map(writable=True), extent.offset), extent.map()
+                file = MappedFile(extent.map_for_tensors(is_shared), extent.offset)
+                published = file.memory if is_shared else extent.map()
                 self._files.append(file)
                 for info in sorted(safetensors.read_header(published)):
                     if info.name in self._tensors:
@@ -79,8 +90,15 @@ class Version:
         finally:
             for extent in extents:
                 os.close(extent.descriptor)
-        self.shapes: Shapes = {name: tensor.info.shape for name, tensor in self._tensors.items()}
+
+    @property
+    def schema(self) -> Schema:
         """In the order of the engines' loaders: file by file, and by name within a file."""
+        return {name: tensor.info for name, tensor in self._tensors.items()}
+
+    def size(self, names: Iterable[str]) -> int:
+        """Returns the bytes of these tensors."""
+        return sum(len(self._tensors[name].published) for name in names)
 
     def tensors(self, names: Iterable[str], make: TensorFactory) -> Iterator[Tuple[str, Any]]:
         """Yields these tensors with their names."""
@@ -92,22 +110,19 @@ class Version:
         before = other._tensors if other else {}
         return [name for name, tensor in self._tensors.items() if name not in before or not _is_same(tensor, before[name])]
 
-    def check_replaces(self, shapes: Shapes) -> None:
-        """Raises an error unless this version overwrites all of these tensors."""
-        for name, shape in shapes.items():
-            if name not in self.shapes:
-                raise InvalidError(f"it lacks the tensor {name}: publish all weights of the model", "invalid")
-            if self.shapes[name] != shape:
-                raise InvalidError(f"{name} has the shape {self.shapes[name]} instead of {shape}", "invalid")
-
-    def check_fused(self, parameters: Iterable[str], fused: Mapping[str, List[str]]) -> None:
-        """Raises an error if this version has only some parts of a parameter, such as ``q_proj`` of ``qkv_proj``."""
-        for parameter in parameters:
-            for module, parts in fused.items():
-                names = {parameter.replace(f".{module}.", f".{part}.") for part in parts}
-                missing = sorted(name for name in names if name not in self.shapes)
-                if 0 < len(missing) < len(names):
-                    raise InvalidError(f"it lacks the tensor {missing[0]}: publish all weights of the model", "invalid")
+    def tie_like(self, loaded: Schema, may_differ: bool = False) -> None:
+        """Gives tied embeddings the names that a model has loaded. A ``state_dict()`` has two, and a saved model one."""
+        pair = schemas.tied_names({**self.schema, **loaded})
+        if pair is None:
+            return
+        own = [name for name in schemas.tied_names(self.schema) or pair if name in self._tensors]
+        if len(own) == 2 and not _is_same(self._tensors[own[0]], self._tensors[own[1]]):
+            if not may_differ:
+                raise InvalidError(f"{own[1]} differs from {own[0]}, but the server's model ties them: untie that", "invalid")
+        elif own:
+            self._tensors.update({name: self._tensors[own[0]] for name in pair if name in loaded})
+            if pair[1] not in loaded and pair[0] in self._tensors:
+                self._tensors.pop(pair[1], None)
 
     def prefault(self, names: Iterable[str]) -> None:
         """Reads the pages of these tensors, so that a later copy waits neither for the disk nor for page faults."""
@@ -120,8 +135,8 @@ class Version:
     def discard_changes(self) -> None:
         """Restores the published values. Some models modify tensors while they load them."""
         for file in self._files:
-            assert isinstance(file.memory.obj, mmap.mmap)
-            file.memory.obj.madvise(mmap.MADV_DONTNEED)
+            assert isinstance(file.memory.obj, SharedMapping)
+            file.memory.obj.set_writable(False)
 
 
 def _is_same(one: _Tensor, other: _Tensor) -> bool:

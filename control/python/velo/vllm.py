@@ -1,7 +1,7 @@
 """Loads the weights of vLLM's models through Velo: ``vllm serve MODEL --load-format velo``.
 
 vLLM reads the configuration and the tokenizer of a model from a folder. ``python -m velo.vllm NAME FOLDER`` writes them,
-without the weights.
+without the weights, and :mod:`velo.vllm_serve` does that for its user.
 """
 
 from __future__ import annotations
@@ -13,12 +13,17 @@ import os
 from pathlib import Path
 from typing import Any, Iterator, Mapping, Optional, Set, Tuple
 
-from . import engines, vllm_compiled
+from . import engines, schemas, sharing, transfers, vllm_compiled
 from .engines import Checkpoint
 from .engines import prepare as prepare
-from .errors import InvalidError
+from .errors import InvalidError, NotFoundError
 from .incoming import Select
+from .node import Node
+from .safetensors import TensorInfo, tensor_factory
+from .schemas import Schema
 from .shards import MISTRAL_PATTERN
+from .transfers import Source
+from .versions import Version
 
 _log = logging.getLogger("vllm.velo")
 
@@ -34,13 +39,16 @@ def register() -> None:
         """Gives the weights to the model while they arrive."""
 
         local_expert_ids: Optional[Set[int]] = None
+        _encoder_only_lm_prefixes: Optional[Tuple[str, ...]] = None
+        _encoder_only_weights_mapper: Any = None
 
         def download_model(self, model_config: Any) -> None:
             """Do nothing: weights are loaded while they arrive."""
 
         def get_all_weights(self, model_config: Any, model: Any) -> Iterator[Tuple[str, Any]]:
             """Stream all weights. vLLM also calls this to reload them."""
-            return _stream(self.load_config.model_loader_extra_config, model_config, model, self.local_expert_ids)
+            is_unused = _unused_by(model, self._encoder_only_lm_prefixes, self._encoder_only_weights_mapper)
+            return _stream(self.load_config.model_loader_extra_config, model_config, model, self.local_expert_ids, is_unused)
 
         def load_weights(self, model: Any, model_config: Any) -> None:
             """Load all weights."""
@@ -48,7 +56,16 @@ def register() -> None:
             # This sets `local_expert_ids` for `--enable-ep-weight-filter`, which older versions of vLLM lack.
             if hasattr(DefaultModelLoader, "_init_ep_weight_filter"):
                 DefaultModelLoader._init_ep_weight_filter(self, model_config)
-            loaded = model.load_weights(self.get_all_weights(model_config, model))
+            if hasattr(DefaultModelLoader, "_init_mm_encoder_only_weight_filter"):
+                DefaultModelLoader._init_mm_encoder_only_weight_filter(self, model, model_config)
+            version = _followed_version(self.load_config.model_loader_extra_config, model_config, model)
+            if version is None:
+                loaded = model.load_weights(self.get_all_weights(model_config, model))
+            else:
+                loaded = model.load_weights(version.tensors(version.schema, tensor_factory("torch")))
+                # The transfer engine takes it over.
+                model.velo_version = version
+            sharing.allow_writes_to(list(model.parameters()))
             # As vLLM does by default: parameters without a value would give wrong answers.
             if loaded is not None and model_config.quantization is None:
                 DefaultModelLoader.track_weights_loading(self, model, loaded)
@@ -64,9 +81,7 @@ def register() -> None:
         vllm_compiled.install(names)
 
 
-def _stream(
-    options: Mapping[str, Any], model_config: Any, model: Any, local_experts: Optional[Set[int]] = None
-) -> Iterator[Tuple[str, Any]]:
+def _check_supported(options: Mapping[str, Any], model_config: Any, model: Any) -> None:
     path = model_config.model
     unknown = sorted(options.keys() - {"weights", "wait", "partial"})
     if unknown:
@@ -75,12 +90,82 @@ def _stream(
         raise engines.unsupported(path)
     if model_config.quantization == "torchao" and _is_torchao_checkpoint(model_config):
         raise engines.unsupported(path, "has flattened tensors of torchao")
+
+
+def _stream(
+    options: Mapping[str, Any],
+    model_config: Any,
+    model: Any,
+    local_experts: Optional[Set[int]] = None,
+    is_unused: Optional[Select] = None,
+) -> Iterator[Tuple[str, Any]]:
+    path = model_config.model
+    _check_supported(options, model_config, model)
     # `reload_weights(weights_path=…)` changes the path, and the option describes only the initial one.
-    named = options.get("weights") if getattr(model, "velo_initial_path", path) == path else None
+    is_initial = getattr(model, "velo_initial_path", path) == path
+    named = (options.get("weights") or engines.weights_of_environment(path)) if is_initial else None
     checkpoint = Checkpoint(named) if named else weights_of(path, model_config.revision)
     checkpoint = checkpoint._replace(wait=float(options.get("wait", checkpoint.wait)))
     select = _needed_by(model, local_experts) if options.get("partial", not named and engines.is_partial(path)) else None
-    return checkpoint.stream(_log, prefer_mistral=_prefers_mistral(model_config), token=_token(model_config), select=select)
+    return checkpoint.stream(
+        _log, prefer_mistral=_prefers_mistral(model_config), token=_token(model_config), select=select, is_unused=is_unused
+    )
+
+
+def _unused_by(model: Any, language_prefixes: Optional[Tuple[str, ...]], mapper: Any) -> Optional[Select]:
+    """Returns the tensors that the model ignores. With ``--mm-encoder-only``, those include its language model."""
+    is_ignored: Optional[Select] = getattr(model, "is_unused_checkpoint_weight", None)
+    if not language_prefixes:
+        return is_ignored
+
+    def is_unused(name: str) -> bool:
+        mapped = name if mapper is None else mapper.map_name(name) or ""
+        return mapped.startswith(language_prefixes) or (is_ignored is not None and is_ignored(name))
+
+    return is_unused
+
+
+def schema_of(model_config: Any) -> Schema:
+    """Describes the checkpoint that belongs to a model's configuration. It is empty if its headers cannot be read."""
+    if not Path(model_config.model).is_dir():
+        from vllm.transformers_utils.config import get_safetensors_params_metadata
+
+        headers = sorted(get_safetensors_params_metadata(model_config.model, revision=model_config.revision).items())
+        return {
+            name: TensorInfo(name, fields["dtype"], tuple(fields["shape"]), *fields["data_offsets"]) for name, fields in headers
+        }
+    return schemas.of_folder(Path(model_config.model), "consolidated" if _prefers_mistral(model_config) else "model")
+
+
+def _followed_version(options: Mapping[str, Any], model_config: Any, model: Any) -> Optional[Version]:
+    """Returns the version with which a follower starts. The weights of its folder may be gone."""
+    name = os.environ.get("VELO_FOLLOW")
+    if not name:
+        return None
+    from vllm.config import get_current_vllm_config
+
+    from .vllm_fit import Fit
+
+    config = get_current_vllm_config()
+    is_draft = model_config is getattr(config.speculative_config, "draft_model_config", None) and model_config is not getattr(
+        config.speculative_config, "target_model_config", None
+    )
+    if getattr(config.weight_transfer_config, "backend", None) != "velo" or is_draft:
+        return None
+    _check_supported(options, model_config, model)
+    source = Source(Node(), float(options.get("wait", transfers.DEFAULT_WAIT_S)))
+    try:
+        id = transfers.resolve(source.node, name)
+    except NotFoundError:
+        return None
+    version = Version(source, id, is_shared=True)
+    fit = Fit(model, config, schema_of(model_config))
+    try:
+        fit.tie(version)
+        fit.check(version.schema)
+    except InvalidError as error:
+        raise InvalidError(f"Velo cannot follow {name}, whose current version does not fit: {error}", "invalid") from error
+    return version
 
 
 def _needed_by(model: Any, local_experts: Optional[Set[int]]) -> Select:

@@ -80,10 +80,13 @@ def _start(state: Any, loop: asyncio.AbstractEventLoop) -> Rollout:
         transfers.resolve(Node(), name)
     label = f"vllm {socket.gethostname()}:{state.args.uds or state.args.port}"
     rollout = Rollout(name, _Engine(state.engine_client, loop, mode), label, _log)
+    rollout.adopt()
     rollout.step()
-    if rollout.error:
+    if rollout.error and rollout.state()["id"] is None:
         raise VeloError(rollout.error)
-    if rollout.state()["id"] is None:
+    if id := rollout.state()["id"]:
+        asyncio.run_coroutine_threadsafe(state.engine_client.update_weight_version(id), loop).result()
+    else:
         _log.warning("There is no name %s yet, so the server starts with the weights of its model", name)
     return rollout
 
@@ -115,6 +118,7 @@ class _Engine:
     def load(self, id: str) -> None:
         self._call_workers("load", id)
         self._wait(self._client.update_weight_version(id))
+        self._call_workers("settle", id)
 
     def resume(self) -> None:
         if self._has_paused:

@@ -16,11 +16,12 @@ import threading
 from collections import Counter
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Dict, List, NamedTuple, Optional, Set, Tuple
+from typing import Any, Dict, List, NamedTuple, Optional, Tuple
 
 import torch
 from vllm.distributed.weight_transfer.base import WeightTransferEngine
 from vllm.model_executor.model_loader.reload import layerwise
+from vllm.utils.torch_utils import set_default_torch_dtype
 from vllm.v1.worker.worker_base import WorkerBase
 
 from . import safetensors
@@ -28,6 +29,8 @@ from .errors import InvalidError, VeloError
 from .node import Node
 from .transfers import Source
 from .versions import Version
+from .vllm import schema_of
+from .vllm_fit import Fit, check_reloadable
 
 _log = logging.getLogger("vllm.velo")
 
@@ -62,11 +65,11 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._running: Optional[Version] = None
+        self._running: Optional[Version] = self.model.__dict__.pop("velo_version", None)
         # The version before an update, which is restored if any worker fails.
         self._previous: Optional[Version] = None
         self._staging: Optional[Tuple[str, Future[_Staged]]] = None
-        self._parameters = [name.replace(".base_layer.", ".") for name, _ in self.model.named_parameters()]
+        self._fit = Fit(self.model, self.vllm_config, schema_of(self.model_config))
         load_weights = self.model.load_weights
 
         # Other callers, such as `reload_weights`, leave weights that no partial update may build on.
@@ -94,18 +97,19 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
     def receive_weights(self, update_info: UpdateInfo) -> None:
         """Loads a version. After an error, the next update loads all tensors."""
         if self._previous and self._previous.id == update_info.id:
-            self._load(self._previous, list(self._previous.shapes))
+            self._load(self._previous, list(self._previous.schema))
             return
         staging, self._staging = self._start_staging(update_info.id), None
         version, base, names = staging.result()
+        self._fit.check(version.schema)
         self._previous = self._running or self._previous
-        if base and self.runs(base) and len(names) < len(version.shapes):
+        if base and self.runs(base) and len(names) < len(version.schema):
             try:
                 self._load(version, names)
                 return
             except Exception as error:
                 _log.warning("The model rejects a part of its tensors, so all are loaded: %s", error)
-        self._load(version, list(version.shapes))
+        self._load(version, list(version.schema))
 
     def finish_weight_update(self) -> None:
         """Does nothing: each update is a complete version."""
@@ -123,14 +127,24 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
         staging = self._start_staging(id)
         if not staging.done():
             return False
-        if staging.exception():
+        try:
+            self._fit.check(staging.result().version.schema)
+        except Exception:
             self._staging = None
-        return bool(staging.result())
+            raise
+        return True
+
+    def settle(self, id: str) -> bool:
+        """Unmaps the previous version, once all workers run this one."""
+        if self.runs(id):
+            self._previous = None
+        return True
 
     def _start_staging(self, id: str) -> Future[_Staged]:
         if not re.fullmatch("(blob|tree):[0-9a-f]{64}", id):
             raise InvalidError(f"{id!r} is not an id: workers could resolve a name to different versions", "invalid")
         if self._staging is None or self._staging[0] != id:
+            check_reloadable(self.model)
             future: Future[_Staged] = Future()
             self._staging, self._previous = (id, future), self._running or self._previous
             threading.Thread(target=self._stage, args=(id, self._running, future), name="velo-stage", daemon=True).start()
@@ -138,12 +152,9 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
 
     def _stage(self, id: str, running: Optional[Version], future: Future[_Staged]) -> None:
         try:
-            version = Version(Source(Node()), id)
-            names = list(version.shapes)
-            known = running or self._previous
-            if known:
-                version.check_replaces(known.shapes)
-            version.check_fused(self._parameters, getattr(self.model, "packed_modules_mapping", {}))
+            version = Version(Source(Node()), id, is_shared=True)
+            self._fit.tie(version)
+            names = list(version.schema)
             # A reload resets the scales of quantized attention layers that get no tensors.
             if running and self.model_config.quantization is None:
                 blocks = {_block(name) for name in version.changed_since(running)}
@@ -156,13 +167,11 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
     def _load(self, version: Version, names: List[str]) -> None:
         self._running = None
         try:
-            loaded = _reload(self.model, self.model_config, version, names)
+            _reload(self.model, self.model_config, version, names)
         finally:
             version.discard_changes()
-        if loaded is not None and len(names) == len(version.shapes):
-            _check_complete(self.model, loaded, is_quantized=self.model_config.quantization is not None)
         self._running = version
-        _log.info("Loaded %d of %d tensors of %s", len(names), len(version.shapes), version.id)
+        _log.info("Loaded %d of %d tensors of %s", len(names), len(version.schema), version.id)
 
 
 def _block(name: str) -> str:
@@ -171,15 +180,16 @@ def _block(name: str) -> str:
     return name[: match.end()] if match else ""
 
 
-def _reload(model: Any, model_config: Any, version: Version, names: List[str]) -> Optional[Set[str]]:
-    """Copies tensors into the model, and returns the names of the loaded parameters if the model reports them."""
-    with torch.no_grad(), contextlib.ExitStack() as stack:
+def _reload(model: Any, model_config: Any, version: Version, names: List[str]) -> None:
+    """Copies tensors into the model."""
+    # The kernels of quantized layers take their type from the default, which vLLM sets only for the first load.
+    with torch.no_grad(), set_default_torch_dtype(model_config.dtype), contextlib.ExitStack() as stack:
         # vLLM warns of each layer that keeps its weights.
         stack.callback(layerwise.logger.setLevel, layerwise.logger.level)
         layerwise.logger.setLevel(logging.ERROR)
         try:
             layerwise.initialize_layerwise_reload(model)
-            loaded: Optional[Set[str]] = model.load_weights(version.tensors(names, safetensors.tensor_factory("torch")))
+            model.load_weights(version.tensors(names, safetensors.tensor_factory("torch")))
             layerwise.finalize_layerwise_reload(model, model_config)
         except BaseException:
             # Layers without loaded values get their parameters back, so that another reload can start.
@@ -189,7 +199,6 @@ def _reload(model: Any, model_config: Any, version: Version, names: List[str]) -
             raise
         if any(not _block(name) for name in names):
             _repack_tied_weights(model)
-    return loaded
 
 
 def _repack_tied_weights(model: Any) -> None:
@@ -201,20 +210,6 @@ def _repack_tied_weights(model: Any) -> None:
             layer.quant_method.process_weights_after_loading(layer)
 
 
-def _check_complete(model: Any, loaded: Set[str], is_quantized: bool) -> None:
-    """Raises an error if a parameter has kept its old value."""
-
-    def key(name: str) -> str:
-        # Quantization renames and adds the parameters of a layer, and LoRA wraps the layer.
-        name = name.replace(".base_layer.", ".")
-        return name.rpartition(".")[0] if is_quantized else name
-
-    expected = {key(name) for name, _ in model.named_parameters() if not (is_quantized and name.endswith("scale"))}
-    missing = sorted(expected - {key(name) for name in loaded})
-    if missing:
-        raise InvalidError(f"it has no values for {len(missing)} parameters, such as {missing[0]}", "invalid")
-
-
 def _worker_call(worker: Any, action: str, id: str) -> Dict[str, Any]:
     """Handles a call of :mod:`velo.vllm_follow`.
 
@@ -223,7 +218,7 @@ def _worker_call(worker: Any, action: str, id: str) -> Dict[str, Any]:
     try:
         if action != "load":
             engine = worker.weight_transfer_engine
-            return {"result": engine.runs(id) if action == "runs" else engine.is_staged(id)}
+            return {"result": {"runs": engine.runs, "stage": engine.is_staged, "settle": engine.settle}[action](id)}
         worker.start_weight_update()
         worker.update_weights({"id": id})
         worker.finish_weight_update()
