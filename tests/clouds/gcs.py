@@ -7,8 +7,10 @@ import gzip
 import hashlib
 import itertools
 import json
+import time
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from email.utils import formatdate
 from urllib.parse import parse_qsl, quote
 from xml.etree import ElementTree
 from xml.sax.saxutils import escape
@@ -21,7 +23,6 @@ SUBJECT_TOKEN = "token-of-the-workload"
 PAGE_KEYS = 1000
 MIN_PART_BYTES = 5 << 20
 # All objects have the same time, so that clients cannot use it to tell versions apart.
-MODIFIED, MODIFIED_HEADER = "2024-01-01T00:00:00.000Z", "Mon, 01 Jan 2024 00:00:00 GMT"
 
 
 @dataclass
@@ -31,6 +32,11 @@ class Blob:
     encoding: str
     etag: str
     hashes: dict[str, str]
+    written: float = field(default_factory=time.time)
+
+    @property
+    def modified(self) -> str:
+        return time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(self.written))
 
 
 def md5_of(content: bytes) -> str:
@@ -59,7 +65,7 @@ def read(request: Request, blob: Blob) -> Response:
         return error(412, "PreconditionFailed")
     size = len(blob.content)
     headers = {
-        "last-modified": MODIFIED_HEADER,
+        "last-modified": formatdate(blob.written, usegmt=True),
         "x-goog-generation": blob.generation,
         "x-goog-hash": ", ".join(f"{name}={value}" for name, value in blob.hashes.items()),
         "x-goog-stored-content-encoding": blob.encoding or "identity",
@@ -135,7 +141,9 @@ class Storage:
         blobs, token = self.page(bucket, query.get("prefix", ""), query.get("continuation-token", ""))
         text = elements(Name=bucket, IsTruncated="true" if token else "false", NextContinuationToken=token)
         for key, blob in blobs:
-            entry = elements(Key=key, Generation=blob.generation, LastModified=MODIFIED, ETag=blob.etag, Size=len(blob.content))
+            entry = elements(
+                Key=key, Generation=blob.generation, LastModified=blob.modified, ETag=blob.etag, Size=len(blob.content)
+            )
             text += f"<Contents>{entry}</Contents>"
         return as_xml("ListBucketResult", text)
 
@@ -146,7 +154,7 @@ class Storage:
             return {
                 "name": key,
                 "size": str(len(blob.content)),
-                "updated": MODIFIED,
+                "updated": blob.modified,
                 "contentEncoding": blob.encoding,
                 "md5Hash": blob.hashes.get("md5", ""),
                 "mediaLink": f"http://{request.headers['host']}/{bucket}/{quote(key)}?generation={blob.generation}",
