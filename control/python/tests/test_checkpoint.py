@@ -5,11 +5,12 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
-from typing import List
+from typing import Any, List
 
 import pytest
-from cluster import Running, cluster_of, received_bytes, two_nodes
+from cluster import Running, cluster_of, received_bytes, two_nodes, wait_until
 
 from velo.publishing import history
 
@@ -53,3 +54,35 @@ def test_each_save_is_a_version_and_is_timed_beside_files(tmp_path: Path, capfd:
     with two_nodes(tmp_path) as nodes, capfd.disabled():
         run_ranks("measure", tmp_path, list(nodes))
         assert len(set(history(nodes[0].node, "runs/a"))) == 10
+
+
+def test_a_save_that_fails_or_is_overtaken_leaves_nothing(tmp_path: Path) -> None:
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    from velo.checkpoint import Writer
+
+    has_started, may_finish = threading.Event(), threading.Event()
+
+    class Slow(Writer):
+        def finish(self, metadata: Any, results: Any) -> None:
+            has_started.set()
+            may_finish.wait(60)
+            super().finish(metadata, results)
+
+    nodes = [Running(tmp_path / "a"), Running(tmp_path / "b", '[store]\ncapacity = "16MiB"\n')]
+    node = nodes[0].node
+    with cluster_of(nodes):
+        with pytest.raises(dcp.CheckpointException, match="lacks copies"):
+            dcp.save({"weight": torch.rand(5 << 20)}, storage_writer=Writer("run", copies=2, timeout=1, node=node))
+        earlier = dcp.async_save({"weight": torch.rand(5 << 20)}, storage_writer=Slow("run", node=node))
+        has_started.wait(60)
+        dcp.save({"step": 2}, checkpoint_id="run", storage_writer=Writer("other", node=node))
+        may_finish.set()
+        assert "finished first" in str(earlier.exception()) and len(history(node, "run")) == 1
+
+        def is_free() -> bool:
+            nodes[0].run("prune", "--all")
+            return all(path.stat().st_size < 1 << 20 for path in node.data_dir.glob("store/blobs/*/*"))
+
+        wait_until("the space is free", is_free)

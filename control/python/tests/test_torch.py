@@ -52,8 +52,13 @@ def test_tied_weights_load_under_either_name(first: Node, new_name: str, names: 
     id = velo.publish(dict.fromkeys(names, stored), new_name, node=first)
     velo.load_into(id, model.state_dict(), node=first)
     assert model[1].weight.equal(stored.float())
+    parameter = model[0].weight
     velo.load_model(id, model, node=first)
-    assert model[0].weight is model[1].weight and model[0].weight.dtype == stored.dtype
+    with pytest.raises(velo.InvalidError, match="they differ"):
+        velo.load_into(
+            velo.publish({"0.weight": stored, "1.weight": -stored}, new_name, node=first), model.state_dict(), node=first
+        )
+    assert parameter is model[0].weight is model[1].weight and model[0].weight.dtype == stored.dtype
     model.append(torch.nn.Linear(3, 5, bias=False))
     with pytest.raises(velo.NotFoundError, match=r"2\.weight"):
         velo.load_into(id, model.state_dict(), node=first)

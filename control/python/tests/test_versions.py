@@ -110,6 +110,7 @@ def test_a_follower_with_a_memory_tier_writes_only_what_is_pinned(tmp_path: Path
     """The first version is a directory. Each later one changes 2 % of the values, and the tier holds five."""
     tensors, random = weights(), numpy.random.default_rng(13)
     size = sum(tensor.nbytes for tensor in tensors.values())
+    del tensors["steps"]
     (tmp_path / "model").mkdir()
     save_file(tensors, tmp_path / "model/model.safetensors")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:

@@ -66,7 +66,7 @@ def test_a_follower_has_the_tokens_of_a_new_server(kind: str, variables: Variabl
         original = velo.put(tmp_path / "1", "models/llama-3", node=trainer.node)
         shutil.rmtree(tmp_path / "1")
         command = f"{documented('python -m velo.vllm_serve ', 'rollouts.md')} {OPTIONS}"
-        refusal = "packs the experts" if kind == "experts" else None
+        refusal = {"experts": "packs the experts", "quantized": "quantized model on a CPU"}.get(kind)
         with serving(command, tmp_path, shell) as server:
             assert server.completions() == expected[0]
             for tensors, reason in misfits(kind, new):

@@ -7,11 +7,14 @@ background must not use the trainer's process group.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import io
 import pickle
+import threading
 import time
 import uuid
+from collections import Counter
 from typing import Any, Callable, Dict, List, NamedTuple, Optional
 
 import torch
@@ -20,7 +23,7 @@ from torch.distributed.checkpoint import StorageReader, StorageWriter
 from torch.distributed.checkpoint.planner import LoadItemType
 from torch.distributed.checkpoint.storage import WriteResult
 
-from . import publishing, reads, tensors, transfers
+from . import command, publishing, reads, tensors, transfers
 from .errors import InvalidError, UnreachableError, VeloError, from_code
 from .incoming import incoming_tensors
 from .node import Node
@@ -31,6 +34,14 @@ from .waiting import pauses
 
 _METADATA = "metadata-1.safetensors"
 _MAX_POLL_INTERVAL_S = 0.02
+
+# The `name` and the time `started` of the save that runs in this thread. Saves that overlap may share a writer.
+_save = threading.local()
+# The start of the last save of each name that this process has finished.
+_latest: Dict[str, float] = {}
+_naming = threading.Lock()
+# A cached plan has the role of an earlier save.
+_role_uses: Counter[str] = Counter()
 
 
 def _key(index: Any) -> str:
@@ -100,7 +111,7 @@ class Writer(StorageWriter):  # type: ignore[misc]
     def __init__(self, name: str, *, copies: Optional[int] = None, timeout: float = 1800, node: Optional[Node] = None) -> None:
         if copies is not None and copies < 1:
             raise InvalidError("copies must be 1 or more", "invalid")
-        self._name = name.removeprefix("velo://")
+        self._name = name
         self._copies = copies
         self._timeout = timeout
         self._node = node or Node()
@@ -112,15 +123,17 @@ class Writer(StorageWriter):  # type: ignore[misc]
         return str(checkpoint_id).startswith("velo://")
 
     def reset(self, checkpoint_id: Any = None) -> None:
-        """Takes another name."""
-        self._name = str(checkpoint_id or self._name).removeprefix("velo://")
+        """Takes another name for the next save."""
+        _save.checkpoint_id = checkpoint_id
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         """Refuses what cannot succeed, before any work."""
+        _save.name = str(_save.__dict__.pop("checkpoint_id", None) or self._name).removeprefix("velo://")
+        _save.started = time.monotonic()
         self._is_coordinator = is_coordinator
         if not kwargs.get("use_collectives", True):
             raise InvalidError("a checkpoint becomes visible as a whole, so it needs use_collectives=True", "invalid")
-        publishing.history(self._node, self._name)
+        publishing.history(self._node, _save.name)
         if is_coordinator and self._copies and len(self._node.ask("GET", "/v1/peers")) < self._copies:
             raise UnreachableError(f"copies={self._copies} needs more nodes than the cluster has", "unreachable")
 
@@ -135,7 +148,11 @@ class Writer(StorageWriter):  # type: ignore[misc]
 
     def write_data(self, plan: Any, planner: Any) -> Any:
         """Stores the file of this rank, and pins the checkpoint on its node. Only the coordinator is called again."""
-        role: _Role = plan.storage_data
+        role = plan.storage_data
+        if not isinstance(role, _Role):
+            raise InvalidError("torch has cached the plan of another writer: turn enable_plan_caching off", "invalid")
+        _role_uses[role.save] += 1
+        role = role._replace(save=f"{role.save}-{_role_uses[role.save]}")
         exchange = _Exchange(role, self._timeout)
         own: List[Dict[str, Any]] = []
         values: Dict[str, Any] = {}
@@ -163,7 +180,7 @@ class Writer(StorageWriter):  # type: ignore[misc]
             exchange.share(f"rank {role.rank}", store_part)
             if self._is_coordinator:
                 exchange.share("the checkpoint", store_metadata)
-            id = publishing.pin_directory(self._node, self._name, exchange.receive("the checkpoint"))
+            id = publishing.pin_directory(self._node, _save.name, exchange.receive("the checkpoint"))
         finally:
             publishing.unpin_shares(self._node, own)
         return _finished([WriteResult(item.index, values[_key(item.index)].nbytes, (id, role)) for item in plan.items])
@@ -174,12 +191,33 @@ class Writer(StorageWriter):  # type: ignore[misc]
             raise InvalidError("no rank has any state to save", "invalid")
         id, role = next(filter(None, results))[0].storage_data
         _Exchange(role, self._timeout).remove("the checkpoint")
-        if self._copies:
-            self._wait_for_copies(id, self._copies)
-        self._node.ask("PUT", f"/v1/refs/{in_url(self._name)}", {"id": id})
+        try:
+            if self._copies:
+                self._wait_for_copies(id, self._copies)
+        except BaseException:
+            self._discard(id)
+            raise
+        with _naming:
+            if _latest.get(_save.name, 0) > _save.started:
+                self._discard(id)
+                raise VeloError(
+                    f"a later save of {_save.name} has finished first: wait for each save before the next", "conflict"
+                )
+            self._node.ask("PUT", f"/v1/refs/{in_url(_save.name)}", {"id": id})
+            _latest[_save.name] = _save.started
+
+    def _discard(self, id: str) -> None:
+        """Turns a checkpoint into cache, unless a name has an equal one."""
+        with contextlib.suppress(VeloError):
+            if id not in publishing.history(self._node, _save.name) and not any(
+                version["id"] == id for ref in self._node.ask("GET", "/v1/refs") for version in [ref, *ref.get("history", ())]
+            ):
+                with contextlib.suppress(VeloError):
+                    self._node.ask("DELETE", f"/v1/replication/{id}")
+                command.run(self._node, ["unpin", id])
 
     def _wait_for_copies(self, id: str, copies: int) -> None:
-        self._node.ask("PUT", f"/v1/replication/{id}", {"copies": copies, "ends_with": self._name})
+        self._node.ask("PUT", f"/v1/replication/{id}", {"copies": copies, "ends_with": _save.name})
         deadline = time.monotonic() + self._timeout
         for _ in pauses(0.1):
             [policy] = self._node.ask("GET", "/v1/replication", query={"id": id})
@@ -187,7 +225,7 @@ class Writer(StorageWriter):  # type: ignore[misc]
                 return
             if time.monotonic() >= deadline:
                 reason = "; ".join(policy["deficit"]) or "they are still being made"
-                raise UnreachableError(f"{id} lacks copies, so {self._name} is unchanged: {reason}", "timed_out")
+                raise UnreachableError(f"{id} lacks copies, so {_save.name} is unchanged: {reason}", "timed_out")
 
 
 class Reader(StorageReader):  # type: ignore[misc]

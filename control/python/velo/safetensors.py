@@ -149,7 +149,8 @@ def _bytes_of(tensor: Any) -> Any:
         import torch
 
         # Not `reshape`: it keeps any stride of a tensor with one element, which `view` refuses.
-        return tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy().data
+        plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
+        return plain.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy().data
     import numpy
 
     return numpy.ascontiguousarray(tensor).reshape(-1).view("uint8").data

@@ -5,6 +5,8 @@ They are mapped from the store of the node, so all processes of a host share one
 
 from __future__ import annotations
 
+import logging
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Callable, Dict, Iterator, List, Literal, Mapping, NamedTuple, Optional, Tuple, overload
 
 from . import contents, shards, transfers
@@ -128,6 +130,8 @@ def load_into(
         shards_of_rank[tensor.name] = slices
         return tensor.rows(slices[0].start, slices[0].stop)
 
+    users = Counter(map(_place, buffers.values()))
+    tied: Dict[Tuple[Any, ...], Any] = {}
     source, make = Source(node or Node(), wait, progress), tensor_factory(framework)
     for name, tensor in _open_stream(source, what, shards.weight_paths, make, buffers.__contains__, False, narrow):
         buffer, slices = buffers[name], shards_of_rank.get(name)
@@ -135,6 +139,10 @@ def load_into(
         if buffer.shape != shape or not _holds(buffer.dtype, tensor.dtype):
             stored, given = f"{tensor.dtype} {list(shape)}", f"{buffer.dtype} {list(buffer.shape)}"
             raise InvalidError(f"{name} of {what} is {stored}, but its buffer is {given}", "invalid")
+        if users[_place(buffer)] > 1:
+            first = tied.setdefault(_place(buffer), tensor)
+            # Empty shards have one address, whether they are tied or not.
+            _check_tie(what, name, tensor, tensor if is_distributed(buffer) and not buffer.to_local().numel() else first)
         if slices:
             part = (slice(None), *slices[1:])
             buffer.detach().to_local().copy_(tensor[part])
@@ -148,8 +156,7 @@ def load_into(
         else:
             buffer[...] = tensor
         missing.remove(name)
-    filled = {_place(buffer) for name, buffer in buffers.items() if missing and name not in missing}
-    _require(what, [name for name in missing if _place(buffers[name]) not in filled])
+    _require(what, [name for name in missing if _place(buffers[name]) not in tied])
 
 
 def load_model(
@@ -159,20 +166,28 @@ def load_model(
 
     :raises VeloError: its ``code`` identifies the cause. The model is unchanged if a tensor is missing.
     """
-    import torch
-
     own = model.state_dict(keep_vars=True)
-    loaded = load_file(what, "torch", select=own.__contains__, wait=wait, progress=progress, node=node)
+    loaded = load_file(what, "torch", wait=wait, progress=progress, node=node)
+    unused = loaded.keys() - own.keys()
+    if unused:
+        logging.getLogger("velo").warning("The model ignores %d tensors of %s, such as %s", len(unused), what, min(unused))
     new: Dict[int, Any] = {}
-    for name, tensor in loaded.items():
+    for name in filter(loaded.__contains__, own):
+        tensor = loaded[name]
         if tensor.shape != own[name].shape:
             raise InvalidError(f"{name} of {what} is {list(tensor.shape)}, but the model has {list(own[name].shape)}", "invalid")
-        if id(own[name]) in new and not new[id(own[name])].equal(tensor):
-            raise InvalidError(f"the model ties {name} to another tensor, but they differ in {what}", "invalid")
-        is_parameter = isinstance(own[name], torch.nn.Parameter)
-        new[id(own[name])] = torch.nn.Parameter(tensor, own[name].requires_grad) if is_parameter else tensor
+        if not own[name].is_cpu or is_distributed(own[name]):
+            raise InvalidError(f"{name} of the model is no plain tensor on the CPU: use velo.load_into", "invalid")
+        _check_tie(what, name, tensor, new.setdefault(id(own[name]), tensor))
     _require(what, [name for name, tensor in own.items() if id(tensor) not in new])
-    model.load_state_dict({name: new[id(tensor)] for name, tensor in own.items()}, assign=True)
+    # The parameters stay the same objects, because an optimizer may have them.
+    for tensor in own.values():
+        tensor.data = new[id(tensor)]
+
+
+def _check_tie(what: str, name: str, tensor: Any, other: Any) -> None:
+    if tensor is not other and not (tensor == other).all():
+        raise InvalidError(f"{name} is tied to another tensor, but they differ in {what}: untie them", "invalid")
 
 
 def _holds(buffer: Any, stored: Any) -> bool:

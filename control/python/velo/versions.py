@@ -118,7 +118,9 @@ class Version:
         own = [name for name in schemas.tied_names(self.schema) or pair if name in self._tensors]
         if len(own) == 2 and not _is_same(self._tensors[own[0]], self._tensors[own[1]]):
             if not may_differ:
-                raise InvalidError(f"{own[1]} differs from {own[0]}, but the server's model ties them: untie that", "invalid")
+                raise InvalidError(
+                    f"{own[1]} differs from {own[0]}, but the server ties them: set its tie_word_embeddings to false", "invalid"
+                )
         elif own:
             self._tensors.update({name: self._tensors[own[0]] for name in pair if name in loaded})
             if pair[1] not in loaded and pair[0] in self._tensors:

@@ -141,9 +141,11 @@ class _Writes(TorchDispatchMode):  # type: ignore[misc]
         return function(*args, **(kwargs or {}))
 
 
-def check_reloadable(model: Any) -> None:
+def check_reloadable(model: Any, model_config: Any, device: Any) -> None:
     """Raises an error if vLLM prepares some weights only at the first load, so that its reload would damage them."""
     remedy = "so an update would damage it: restart the server, which then loads the current version"
+    if model_config.quantization is not None and device.type == "cpu":
+        raise InvalidError(f"vLLM cannot reload a quantized model on a CPU, {remedy}", "invalid")
     if hasattr(model, "process_weights_after_loading"):
         raise InvalidError(f"vLLM derives weights of {type(model).__name__} only at the start, {remedy}", "invalid")
     for layer in model.modules():

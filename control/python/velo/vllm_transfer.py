@@ -144,7 +144,7 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
         if not re.fullmatch("(blob|tree):[0-9a-f]{64}", id):
             raise InvalidError(f"{id!r} is not an id: workers could resolve a name to different versions", "invalid")
         if self._staging is None or self._staging[0] != id:
-            check_reloadable(self.model)
+            check_reloadable(self.model, self.model_config, self.device)
             future: Future[_Staged] = Future()
             self._staging, self._previous = (id, future), self._running or self._previous
             threading.Thread(target=self._stage, args=(id, self._running, future), name="velo-stage", daemon=True).start()
@@ -182,7 +182,7 @@ def _block(name: str) -> str:
 
 def _reload(model: Any, model_config: Any, version: Version, names: List[str]) -> None:
     """Copies tensors into the model."""
-    # The kernels of quantized layers take their type from the default, which vLLM sets only for the first load.
+    # Some kernels take their type from the default, which vLLM sets only for the first load.
     with torch.no_grad(), set_default_torch_dtype(model_config.dtype), contextlib.ExitStack() as stack:
         # vLLM warns of each layer that keeps its weights.
         stack.callback(layerwise.logger.setLevel, layerwise.logger.level)
