@@ -10,13 +10,14 @@ use velo_tests::{Cluster, Node, text};
 use super::{NAME, SMALL_FILE, Token, Upstream, call, is_refusal, put_model, spellings, write_model};
 
 /// The routes that any token with the right may call, because they show only its own part.
-const LISTINGS: [&str; 15] = [
+const LISTINGS: [&str; 16] = [
     "status",
     "peers",
     "live",
     "overview",
     "voters",
     "routes",
+    "backup",
     "refs",
     "catalog",
     "conflicts",
@@ -55,6 +56,7 @@ impl Subjects {
             }
             ("POST", "/v1/puts/{id}") => ("", json!({ "size_bytes": 1000 })),
             ("PUT", "/v1/puts/{id}/{blob}") => ("?size=300000", Value::Null),
+            ("POST", "/v1/backup/save") => ("", json!({ "name": NAME })),
             ("POST", "/v1/pull") => ("", json!({ "what": [tree] })),
             ("POST", "/v1/imports") => ("", json!({ "url": url })),
             ("POST", "/v1/imports/{import}/files") => ("", json!({ "file": 0, "offset": 0 })),
@@ -125,8 +127,13 @@ fn least_right(route: &RouteView) -> Option<Right> {
 #[test]
 fn every_route_checks_its_right() {
     let upstream = Upstream::start();
-    let cluster = Cluster::start_with(1, &upstream.settings(false));
+    let origin = tempfile::tempdir().expect("a directory");
+    let mut settings = upstream.settings(false);
+    settings.environment.push(("VELO_ORIGIN_URL", format!("file://{}", origin.path().display())));
+    let cluster = Cluster::start_with(1, &settings);
     let (node, tree) = (&cluster.nodes[0], put_model(&cluster));
+    // The policy of a prefix outlasts the request that removes that of the name.
+    node.ok(&["backup", "add", "team-a/"]);
     node.ok(&["ref", "keep", NAME, "--versions", "3"]);
     node.ok(&["replicate", NAME, "--copies", "1"]);
     node.ok(&["replicate", NAME, "--follow", "--copies", "1"]);
