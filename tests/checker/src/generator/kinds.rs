@@ -44,7 +44,7 @@ pub enum Kind {
 }
 
 /// Each kind with the probability that a seed enables it, and with its weight.
-const KINDS: [(Kind, f64, u32); 35] = [
+const KINDS: [(Kind, f64, u32); 34] = [
     (Kind::Put, 0.85, 12),
     (Kind::UnnamedPut, 0.4, 4),
     (Kind::Image, 0.3, 10),
@@ -65,7 +65,6 @@ const KINDS: [(Kind, f64, u32); 35] = [
     (Kind::Purge, 0.35, 3),
     (Kind::Fill, 0.2, 3),
     (Kind::Origin, 0.2, 3),
-    (Kind::Backup, 0.25, 3),
     (Kind::Join, 0.3, 1),
     (Kind::Job, 0.2, 2),
     (Kind::Retire, 0.3, 2),
@@ -83,7 +82,7 @@ const KINDS: [(Kind, f64, u32); 35] = [
 ];
 
 /// Kinds that act on each other. Most seeds concentrate on one of these groups and one of the [`FAULTS`].
-const SUBJECTS: [&[Kind]; 11] = [
+const SUBJECTS: [&[Kind]; 9] = [
     &[Kind::Put, Kind::Keep],
     &[Kind::Put, Kind::Keep, Kind::SetName, Kind::UnnamedPut],
     &[Kind::Put, Kind::SetName, Kind::Purge],
@@ -92,8 +91,6 @@ const SUBJECTS: [&[Kind]; 11] = [
     &[Kind::Put, Kind::Job, Kind::Warm],
     &[Kind::Image, Kind::Keep, Kind::Follow, Kind::Purge],
     &[Kind::Upload, Kind::Follow, Kind::Purge],
-    &[Kind::Put, Kind::Backup, Kind::Keep, Kind::Rollback, Kind::Prune],
-    &[Kind::Image, Kind::Upload, Kind::Backup, Kind::Keep],
     &[Kind::Import, Kind::Get, Kind::Prune],
 ];
 const FAULTS: [Kind; 9] = [

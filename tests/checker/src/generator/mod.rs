@@ -60,7 +60,9 @@ pub struct Generator {
 impl Generator {
     pub fn new(seed: u64, scale: &'static Scale) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let kinds = choose_kinds(&mut rng);
+        let mut kinds = choose_kinds(&mut rng);
+        // This takes no random number, so that the other seeds remain tests of the faults that they have found.
+        kinds.extend(seed.is_multiple_of(4).then_some((Kind::Backup, 5)));
         let settings = kinds
             .iter()
             .map(|(kind, _)| *kind)
