@@ -309,7 +309,8 @@ impl Egress {
         let Source { url, hub, filter } = source.clone();
         let wire = WireSource { url, hub: hub.endpoint, token: hub.token, filter };
         let encoded = serde_json::to_string(&wire).map_err(|_| Unlisted::Silent)?;
-        let (ticket, mut received) = (getrandom::u64().map_err(|_| Unlisted::Silent)?, Vec::new());
+        let ticket = getrandom::u64().map_err(|_| Unlisted::Silent)?;
+        let mut received = Vec::new();
         while received.len() < MAX_LISTING_BYTES {
             let request = ListRequest { ticket, source: encoded.clone(), offset: received.len() as u64 };
             match self.cluster.peers().request(node, &PeerRequest::List(request), PUSH_TIMEOUT).await {
