@@ -167,6 +167,12 @@ groups:
         annotations:
           summary: "A version has waited over an hour for {{ $labels.instance }} to back it up"
           description: "`velo backup status` lists the names with their reasons."
+      - alert: VeloTokensExpiring
+        expr: max by (job) (velo_control_tokens_expiring{job="velo"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Access tokens that expire soon: {{ $value }}"
+          description: "`velo token ls` has their dates, and `velo token rotate` renews one."
       - alert: VeloPinsIncomplete
         expr: velo_store_incomplete_pins{job="velo"} > 0
         for: 30m

@@ -309,6 +309,21 @@ tests:
               summary: "A version has waited over an hour for a to back it up"
               description: "`velo backup status` lists the names with their reasons."
 
+  - name: a token is due for rotation
+    interval: 1m
+    input_series:
+      - {series: 'velo_control_tokens_expiring{job="velo",instance="a"}', values: "0x5 2x5"}
+      - {series: 'velo_control_tokens_expiring{job="velo",instance="b"}', values: "0x5 2x5"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: VeloTokensExpiring}
+      - eval_time: 9m
+        alertname: VeloTokensExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo}
+            exp_annotations:
+              summary: "Access tokens that expire soon: 2"
+              description: "`velo token ls` has their dates, and `velo token rotate` renews one."
+
   - name: Redis is stopped, and a replica gets no pushes
     interval: 15s
     input_series:

@@ -184,6 +184,10 @@ def test_uploads_and_removal():
     call("MoveUploads")
     call("PruneVersions", {"versions": 1}, name="upload")
     call("Prune", {"all": True, "dry_run": True})
+    call("SetPrefix", {"quota_bytes": 10**12}, prefix="upload")
+    assert call("ListPrefixes") and call("GetPrefix", prefix="upload")
+    call("SetPrefix", {"quota_bytes": 0}, prefix="upload")
+    call("ReleaseContent", id="blob:" + "0" * 64)
     call("GetPurge", number=call("StartPurge", {"what": "upload"})["number"])
     assert call("ListPurges")
 
@@ -230,6 +234,8 @@ def test_tokens_and_members():
     limited = {"Authorization": "Bearer " + token["token"]}
     assert call("GetOwnToken", headers=limited) and call("ListTokens")
     call("GetClocks", headers=limited, status=403)
+    call("RotateToken", {"overlap_s": 60}, token="ci")
+    call("GetAnonymousAccess")
     call("RevokeToken", token="ci")
     call("GetStatus", headers=limited, status=401)
     call("TestNetwork")

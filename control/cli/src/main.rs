@@ -67,7 +67,14 @@ fn main() -> ExitCode {
     let result = find_node(&cli, output).and_then(|mut node| {
         node.remote = find_server(&cli, &node, names_local_node)?;
         let reach = cli.command.reach();
-        cli.command.run(&node).inspect_err(|error| explain_missing_node(&node, &cli.global, reach, error))
+        let result = cli.command.run(&node);
+        if let Some(remaining) = node.remote.as_ref().and_then(|server| server.client().token_expires_in()) {
+            let remaining = humantime::format_duration(remaining);
+            output.warn(format!(
+                "the access token expires in {remaining}: its creator gets a new one with `velo token rotate`"
+            ));
+        }
+        result.inspect_err(|error| explain_missing_node(&node, &cli.global, reach, error))
     });
     match result {
         Ok(()) => ExitCode::from(exit::DONE),

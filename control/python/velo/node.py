@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import sysconfig
+import time
 from pathlib import Path
 from typing import Any, Dict, Mapping, Optional, Tuple, Union
 from urllib.parse import urlencode, urlsplit
@@ -14,6 +15,7 @@ from urllib.parse import urlencode, urlsplit
 from . import location
 from .errors import InvalidError, NodeDownError, NotFoundError, from_code
 from .server import Server, remedy, stored_login, variable
+from .session import Session
 
 StrPath = Union[str, "os.PathLike[str]"]
 
@@ -45,6 +47,7 @@ class Node:
         if not server and (token or ca_file):
             raise InvalidError("token and ca_file are for a node on another host: also give its address as server", "invalid")
         self.server = Server.at(server, token, os.fspath(ca_file) if ca_file else None) if server else None
+        self._session = Session()
 
     def __repr__(self) -> str:
         return f"Node(server={self.server.url!r})" if self.server else f"Node({str(self.data_dir)!r})"
@@ -76,32 +79,47 @@ class Node:
 
         :raises VeloError: with the code of the API, if the response is an error.
         """
+        started = time.monotonic()
+        while True:
+            connection, response, text = self._send(method, target, body, {**(headers or {}), **self._session.headers()})
+            if text is None:
+                self._session.handle_success(response)
+                return connection, response
+            try:
+                fields = json.loads(text)["error"]
+                code, message = str(fields["code"]), str(fields["message"])
+            except (ValueError, KeyError, TypeError):
+                code, message = "", f"the node answered {method} {target} with status {response.status}"
+            pause_s = self._session.pause_s(target, response, not code, time.monotonic() - started)
+            if pause_s is None:
+                raise from_code(code or "failed", message)
+            time.sleep(pause_s)
+
+    def _send(
+        self, method: str, target: str, body: Optional[bytes], headers: Dict[str, str]
+    ) -> Tuple[http.client.HTTPConnection, http.client.HTTPResponse, Optional[bytes]]:
+        """Sends a request once. If the response is an error, it also returns the body, and closes the connection."""
         # A connection for each request: threads and forked processes share none.
         if self.server:
-            connection, token, target = self.server.connection(_TIMEOUT_S), self.server.token, self.server.path + target
+            connection, token, target = self.server.connection(_TIMEOUT_S), self.server.current_token(), self.server.path + target
         else:
             address, token = self._address()
             host, _, port = address.rpartition(":")
             connection = http.client.HTTPConnection(host.strip("[]"), int(port), timeout=_TIMEOUT_S)
-        headers = {**(headers or {}), "Authorization": f"Bearer {token}"}
+        headers["Authorization"] = f"Bearer {token}"
         if body is not None:
             headers["Content-Type"] = "application/json"
         try:
             connection.request(method, target, body, headers)
             response = connection.getresponse()
             if response.status < 300:
-                return connection, response
+                return connection, response, None
             text = response.read()
         except (OSError, http.client.HTTPException) as error:
             connection.close()
             raise self._unreachable(error) from error
         connection.close()
-        try:
-            fields = json.loads(text)["error"]
-            code, message = str(fields["code"]), str(fields["message"])
-        except (ValueError, KeyError, TypeError):
-            code, message = "failed", f"the node answered {method} {target} with status {response.status}"
-        raise from_code(code, message)
+        return connection, response, text
 
     @property
     def socket(self) -> Path:

@@ -19,7 +19,7 @@ from urllib.parse import unquote, urlsplit
 from .errors import InvalidError
 
 _PORT = 7441
-_TOKEN = re.compile("velo_[0-9a-f]{64}")
+_TOKEN = re.compile(r"velo_[0-9a-f]{64}|\bey[\w-]+\.[\w-]+\.[\w-]+")
 
 
 @dataclass(frozen=True)
@@ -29,11 +29,18 @@ class Server:
     url: str
     token: str = field(repr=False)
     ca_file: Optional[str] = None
+    token_file: Optional[str] = None
 
     @classmethod
     def at(cls, address: str, token: Optional[str] = None, ca_file: Optional[str] = None) -> Server:
         """Completes the settings from the environment. The stored token goes only to the server that it was stored for."""
         url, token = _parse_url(address), token or variable("VELO_ACCESS_TOKEN")
+        token_file = None if token else variable("VELO_ACCESS_TOKEN_FILE")
+        if token_file:
+            token_file = str(Path(token_file).absolute())
+            token = _read_token(token_file)
+            if not token:
+                raise InvalidError(f"cannot read a token from VELO_ACCESS_TOKEN_FILE, {token_file}", "invalid")
         if not token and "VELO_ACCESS_TOKEN" in os.environ:
             raise InvalidError("VELO_ACCESS_TOKEN is empty: set it to a token, or unset it to use `velo login`", "invalid")
         try:
@@ -52,7 +59,11 @@ class Server:
             message = "this is no access token: one has `velo_` and 64 digits, and `velo token create` makes it"
             raise InvalidError(message, "invalid")
         ca_file = ca_file or variable("VELO_CA_FILE") or (login.ca_file if login else None)
-        return cls(url, found[0], str(Path(ca_file).absolute()) if ca_file else None)
+        return cls(url, found[0], str(Path(ca_file).absolute()) if ca_file else None, token_file)
+
+    def current_token(self) -> str:
+        """Returns the token. That in a file may have been renewed."""
+        return (_read_token(self.token_file) if self.token_file else None) or self.token
 
     @property
     def path(self) -> str:
@@ -61,7 +72,12 @@ class Server:
 
     def variables(self) -> Dict[str, str]:
         """Returns the environment that gives these settings to the command ``velo``."""
-        return {"VELO_SERVER": self.url, "VELO_ACCESS_TOKEN": self.token, "VELO_CA_FILE": self.ca_file or ""}
+        return {
+            "VELO_SERVER": self.url,
+            "VELO_ACCESS_TOKEN": "" if self.token_file else self.token,
+            "VELO_ACCESS_TOKEN_FILE": self.token_file or "",
+            "VELO_CA_FILE": self.ca_file or "",
+        }
 
     def connection(self, timeout_s: float) -> http.client.HTTPConnection:
         """Returns a new connection, through the proxy of the environment if there is one."""
@@ -147,3 +163,11 @@ def _tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
     # Python 3.13 would refuse self-signed certificates that the command accepts.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
+
+
+def _read_token(path: str) -> Optional[str]:
+    try:
+        found = _TOKEN.search(Path(path).read_bytes().replace(b"\0", b"").decode("ascii", "ignore"))
+    except OSError:
+        return None
+    return found[0] if found else None

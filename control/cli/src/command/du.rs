@@ -2,7 +2,9 @@
 
 use serde::Serialize;
 use serde_json::json;
-use velo_api::{DiskUsage, MemberUsage, NameUsage, Reason, StoredItem, UsageQuery, routes};
+use velo_api::{
+    DiskUsage, MemberUsage, NameUsage, PrefixUsage, PrefixView, Reason, StoredItem, UsageQuery, routes,
+};
 use velo_context::node::Node;
 use velo_context::output;
 
@@ -28,8 +30,8 @@ const REASONS: [(Reason, &str, &str); 7] = [
 pub struct Du {
     /// List each version of the names and URLs that begin with this prefix
     prefix: Option<String>,
-    /// Show the totals of all nodes
-    #[arg(long, conflicts_with = "prefix")]
+    /// Show the totals of all nodes. With a prefix, show what counts for its quota, as a server always does
+    #[arg(long)]
     cluster: bool,
 }
 
@@ -50,6 +52,15 @@ impl<'a, T> Success<'a, T> {
 impl Du {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
+        if let Some(prefix) = self.prefix.as_ref().filter(|_| self.cluster || node.remote.is_some()) {
+            let usage = control.send_long(routes::GetPrefix::request(prefix))?;
+            return node.output.result(&Success::of(&usage), || format_prefix(&usage));
+        }
+        if node.remote.is_some() && !self.cluster {
+            return Err(velo_context::exit::Failure::usage(
+                "with a server, give a prefix of names, or --cluster for the totals of all nodes",
+            ));
+        }
         if self.cluster {
             let nodes = control.send_long(routes::GetClusterUsage::request())?;
             return node.output.result(&json!({ "ok": true, "nodes": nodes }), || format_cluster(&nodes));
@@ -136,10 +147,14 @@ fn format_usage(usage: &DiskUsage) -> String {
     let reasons = REASONS
         .iter()
         .filter_map(|(reason, heading, remedy)| Some(row(heading, *usage.reasons.get(reason)?, remedy)));
-    let total_bytes = usage.reasons.values().sum::<u64>() + usage.other_bytes;
-    let rows: Vec<_> = reasons
-        .chain([row("Git and databases", usage.other_bytes, ""), row("total", total_bytes, "")])
-        .collect();
+    let total_bytes = usage.reasons.values().sum::<u64>() + usage.other_bytes + usage.incoming_bytes;
+    let rows: Vec<_> =
+        reasons
+            .chain((usage.incoming_bytes > 0).then(|| {
+                row("unfinished uploads", usage.incoming_bytes, "velo prune --all, or an S3 client")
+            }))
+            .chain([row("Git and databases", usage.other_bytes, ""), row("total", total_bytes, "")])
+            .collect();
     let mut text = names + &output::table(&["reason", "size", "freed by"], &[1], &rows);
     if usage.unknown_owner_bytes > 0 {
         text.push_str(&format!(
@@ -149,6 +164,24 @@ fn format_usage(usage: &DiskUsage) -> String {
         ));
     }
     text
+}
+
+pub(super) fn format_quota(limits: &PrefixView) -> String {
+    limits.quota_bytes.map_or("none".to_owned(), output::bytes)
+}
+
+fn format_prefix(PrefixUsage { limits, used_bytes, items }: &PrefixUsage) -> String {
+    let total =
+        format!("{} uses {}. Quota: {}.\n", limits.prefix, output::bytes(*used_bytes), format_quota(limits));
+    if items.is_empty() {
+        return total;
+    }
+    // Only the full id finds a put without a name.
+    let table = short_table(&["content", "size"], &[1], items, |item| {
+        let version = item.name.as_ref().zip(item.version).map(|(name, version)| format!("{name}@{version}"));
+        vec![version.unwrap_or_else(|| item.id.clone()), output::bytes(item.bytes)]
+    });
+    table + &total
 }
 
 fn format_cluster(nodes: &[MemberUsage]) -> String {

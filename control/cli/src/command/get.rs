@@ -156,10 +156,10 @@ fn priority() -> impl TypedValueParser<Value = Priority> {
 }
 
 impl Get {
-    pub fn run(self, node: &Node) -> anyhow::Result<()> {
+    pub fn run(mut self, node: &Node) -> anyhow::Result<()> {
         let has_files = self.dest.as_deref().is_some_and(|dest| !get::special::is_special(dest));
         let receives_at_dest = has_files && !self.dry_run && self.keep(node) != Keep::InStore;
-        self.get(node).inspect_err(|error| {
+        node.on_one_node(|node| self.get(node)).inspect_err(|error| {
             if receives_at_dest && exit::status(error) == exit::INTERRUPTED {
                 node.output
                     .note("Incomplete files stay for the next attempt. To free them, delete any .velo-*.part at the destination, and run `velo prune`.");
@@ -167,7 +167,7 @@ impl Get {
         })
     }
 
-    fn get(mut self, node: &Node) -> anyhow::Result<()> {
+    fn get(&mut self, node: &Node) -> anyhow::Result<()> {
         if node.remote.is_some()
             && (self.hf_cache || self.link || self.in_place || self.keep_copy || self.explain)
         {
@@ -179,9 +179,9 @@ impl Get {
             return Err(Failure::usage("--ranges needs --server"));
         }
         if self.hf_cache {
-            return self.into_hub_cache(node);
+            return self.fill_hub_cache(node);
         }
-        let mut dest = self.dest.take().unwrap_or_default();
+        let mut dest = self.dest.clone().unwrap_or_default();
         if get::special::is_stdout(&dest) && (node.output.json || self.explain) {
             return Err(Failure::usage("the content goes to standard output: omit --json and --explain"));
         }
@@ -357,7 +357,7 @@ impl Get {
     }
 
     /// Writes a Hugging Face repository into the cache of its Python library.
-    fn into_hub_cache(self, node: &Node) -> anyhow::Result<()> {
+    fn fill_hub_cache(&self, node: &Node) -> anyhow::Result<()> {
         if !self.what.starts_with("hf://") {
             return Err(Failure::usage(format!(
                 "--hf-cache takes a repository of Hugging Face, such as hf://ORG/MODEL, and not {}",

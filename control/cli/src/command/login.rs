@@ -15,7 +15,8 @@ use super::token::format_rights;
 /// Store an access token, so that commands use a node on another host
 ///
 /// The token is read from the terminal or from standard input. put, get, ls, stat, where, ref, warm, replicate, status,
-/// peers, purge, token and dashboard then use that server. A CI job can set VELO_SERVER and VELO_ACCESS_TOKEN instead.
+/// peers, du, rm, purge, prefix, token and dashboard then use that server. A CI job can set VELO_SERVER and
+/// VELO_ACCESS_TOKEN or VELO_ACCESS_TOKEN_FILE instead.
 #[derive(Debug, clap::Args)]
 pub struct Login {
     /// The API of a node, such as `https://velo.example:7441`
@@ -35,7 +36,12 @@ impl Login {
         let url = login::parse_url(&self.address)?;
         let ca_file = self.ca_file.or(login::variable("VELO_CA_FILE").map(PathBuf::from));
         let ca_file = ca_file.map(std::path::absolute).transpose()?;
-        let server = Server { url, ca_file, token: login::parse_token(&crate::prompt::access_token()?)? };
+        let server = Server {
+            url,
+            ca_file,
+            token_file: None,
+            token: login::parse_token(&crate::prompt::access_token()?)?,
+        };
         let token = Control::remote(&server)?.send(routes::GetOwnToken::request())?;
         let token = token.ok_or_else(|| {
             Failure::usage("this is not an access token: create one with `velo token create`")

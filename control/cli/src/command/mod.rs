@@ -21,6 +21,7 @@ mod mount;
 mod oci;
 mod peers;
 mod pin;
+mod prefix;
 mod profile;
 mod prune;
 mod purge;
@@ -96,6 +97,8 @@ pub enum Command {
     Cluster(cluster::Cluster),
     #[command(subcommand)]
     Token(token::Token),
+    #[command(subcommand)]
+    Prefix(prefix::Prefix),
     Login(login::Login),
     Logout(login::Logout),
     Demo(demo::Demo),
@@ -123,6 +126,7 @@ impl Command {
             }
             Self::Warm(_) | Self::Replicate(_) | Self::Status(_) | Self::Peers(_) => Reach::Any,
             Self::Backup(_) | Self::Purge(_) | Self::Token(_) | Self::Dashboard(_) => Reach::Any,
+            Self::Du(_) | Self::Rm(_) | Self::Prefix(_) => Reach::Any,
             Self::Up(_) | Self::Daemon(_) | Self::Demo(_) | Self::Completions(_) | Self::Man(_) => {
                 Reach::NoNode
             }
@@ -186,6 +190,7 @@ impl Command {
             Self::Vm(command) => command.run(node),
             Self::Cluster(command) => command.run(node),
             Self::Token(command) => command.run(node),
+            Self::Prefix(command) => command.run(node),
             Self::Login(command) => command.run(node),
             Self::Logout(command) => command.run(node),
             Self::Demo(command) => command.run(node),

@@ -129,9 +129,11 @@ fn unconfirmed(purge: &PurgeView) -> Option<String> {
     Some(output::name_list(names)).filter(|names| !names.is_empty())
 }
 
-fn node_state(node: &PurgeNode) -> String {
+fn node_state(node: &PurgeNode, has_sizes: bool) -> String {
     let state = match (node.state, &node.obstacle) {
-        (PurgeState::Planned | PurgeState::Erased, _) if node.bytes == 0 => "nothing to erase".to_owned(),
+        (PurgeState::Planned | PurgeState::Erased, _) if has_sizes && node.bytes == 0 => {
+            "nothing to erase".to_owned()
+        }
         (PurgeState::Planned, _) => "would erase".to_owned(),
         (PurgeState::Erased, _) => "erased".to_owned(),
         (PurgeState::Pending, Some(obstacle)) => format!("waiting: {obstacle}"),
@@ -164,7 +166,8 @@ fn format_reply(reply: &PurgeReply) -> String {
         )
     });
     text += &short_table(&["node", "size", "state"], &[1], &nodes, |node| {
-        vec![node.name.clone(), output::bytes(node.bytes), node_state(node)]
+        let size = if purge.restricted { "-".to_owned() } else { output::bytes(node.bytes) };
+        vec![node.name.clone(), size, node_state(node, !purge.restricted)]
     });
     if let Some(name) = removed_name {
         text += &format!(
@@ -182,7 +185,9 @@ fn format_reply(reply: &PurgeReply) -> String {
     }
     let has_nothing =
         |node: &PurgeNode| node.bytes == 0 && node.kept_files == 0 && node.user_files.is_empty();
-    if nodes.iter().all(|node| node.state != PurgeState::Pending && has_nothing(node)) {
+    if purge.restricted {
+        text += "Files that others have stored or named too stay for them.\n";
+    } else if nodes.iter().all(|node| node.state != PurgeState::Pending && has_nothing(node)) {
         text += "No node that has responded has any of this content.\n";
     }
     if let Some(removal) = origin {

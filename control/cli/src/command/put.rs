@@ -1,5 +1,6 @@
 //! `velo put`: a file or a directory goes into this node's store, where it is pinned.
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ const BASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Put a file or a directory into this node's store
 #[derive(Debug, clap::Args)]
 pub struct Put {
-    /// The file or directory. Links inside are kept as links, unless --follow-links is given
+    /// The file or directory, or - for standard input. Links inside are kept as links, unless --follow-links is given
     path: PathBuf,
     /// Name for the content
     #[arg(long, value_name = "REF")]
@@ -73,6 +74,26 @@ pub struct Put {
 
 impl Put {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
+        // These refusals come before a pipe is consumed.
+        if let Some(name) = &self.name {
+            name.parse::<RefName>().map_err(|error| Failure::usage(error.to_string()))?;
+        }
+        match &node.remote {
+            Some(server) => self.check_for_server(server)?,
+            None => drop(node.velod()?),
+        }
+        let pipe = match self.stdin_bytes {
+            Some(_) => node.remote.is_some().then(|| Box::new(std::io::stdin()) as _),
+            None => put::open_pipe(&self.path)?,
+        };
+        if pipe.is_some() && (self.in_place || !self.patterns.to_filter("").is_empty()) {
+            return Err(Failure::usage("a pipe has no files: omit --in-place, --include and --exclude"));
+        }
+        let spooled = pipe.map(|pipe| put::spool(pipe, self.stdin_bytes)).transpose()?;
+        node.on_one_node(|node| self.put(node, spooled.as_ref()))
+    }
+
+    fn put(&self, node: &Node, spooled: Option<&File>) -> anyhow::Result<()> {
         let started = Instant::now();
         let interrupt = Interrupt::catch()?;
         let owner = Owner::of_put(self.name.as_deref());
@@ -83,12 +104,7 @@ impl Put {
         } else {
             None
         };
-        if let Some(name) = &self.name {
-            name.parse::<RefName>().map_err(|error| Failure::usage(error.to_string()))?;
-        }
-        if let Some(server) = &node.remote {
-            self.check_for_server(server)?;
-        }
+
         if let (Some(copies), Some(control)) = (self.copies, &control) {
             let mut members = control.send(routes::ListPeers::request())?;
             members.retain(|member| member.state != PeerState::Revoked);
@@ -126,13 +142,18 @@ impl Put {
             in_place: self.in_place,
             filter: self.patterns.to_filter(""),
         };
-        let (summary, sent) = match (&mut velod, self.stdin_bytes) {
+        let input_bytes =
+            spooled.map(File::metadata).transpose()?.map(|file| file.len()).or(self.stdin_bytes);
+        let (summary, sent) = match (&mut velod, input_bytes) {
             (Some(velod), Some(size_bytes)) => {
                 // The input cannot be read twice.
                 if control.is_some() {
                     room::make_room(node, size_bytes);
                 }
-                (put::put_stdin(velod, size_bytes)?, None)
+                match spooled {
+                    Some(file) => (put::put_input(velod, file, size_bytes)?, None),
+                    None => (put::put_input(velod, std::io::stdin(), size_bytes)?, None),
+                }
             }
             (Some(velod), None) => {
                 let summary = room::with_room(node, velod, owner, &mut progress, |velod, progress| {
@@ -140,11 +161,16 @@ impl Put {
                 });
                 (summary?, None)
             }
-            (None, stdin_bytes) => {
+            (None, _) => {
                 let previous = self.name.as_ref().and_then(|name| node.resolve(name).ok());
-                let remote = put::RemotePut { control: &node.control()?, interrupt: &interrupt, previous };
-                let (summary, sent) = match stdin_bytes {
-                    Some(size_bytes) => remote.put_stdin(size_bytes, &mut progress)?,
+                let remote = put::RemotePut {
+                    control: &node.control()?,
+                    interrupt: &interrupt,
+                    previous,
+                    name: self.name.as_deref(),
+                };
+                let (summary, sent) = match spooled {
+                    Some(file) => remote.put_file(file.try_clone()?, &mut progress)?,
                     None => remote.put(&self.path, options, &mut progress)?,
                 };
                 (summary, Some(sent))

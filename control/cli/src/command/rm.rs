@@ -21,6 +21,9 @@ use crate::prompt;
 /// Other nodes keep their copies. Velo keeps the names, and the files that other content on this node needs.
 /// With a name, the content stays if it was also pinned, or put with another name or without one.
 /// If you type the command at a terminal, it asks before it removes the last copy of a name.
+///
+/// With a server, all nodes release the team's pins of an old version or an id. It then no longer counts for the quota,
+/// and is evicted when a node needs space.
 #[derive(Debug, clap::Args)]
 pub struct Rm {
     /// Content: ids, at least 8 digits of them, or names
@@ -71,6 +74,9 @@ struct Removed {
 
 impl Rm {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
+        if let Some(server) = &node.remote {
+            return self.release(node, server);
+        }
         let mut velod = node.velod()?;
         let control = node.control().ok();
         let local_node = velod.node().to_hex();
@@ -134,6 +140,27 @@ impl Rm {
         node.output.result(&json!({ "ok": true, "removed": removed }), || {
             removed.iter().map(Removed::text).collect()
         })
+    }
+
+    fn release(&self, node: &Node, server: &Control) -> anyhow::Result<()> {
+        let list = |nodes: &[String]| output::name_list(nodes.iter().map(String::as_str));
+        let mut released = Vec::new();
+        let mut text = String::new();
+        for content in &self.what {
+            let reply = server.send_long(routes::ReleaseContent::request(content))?;
+            if !reply.unreached.is_empty() {
+                node.output
+                    .warn(format!("not confirmed by {}: repeat this when they run", list(&reply.unreached)));
+            }
+            if reply.nodes.is_empty() {
+                return Err(Failure::not_found(format!(
+                    "no put of this team has pinned {content}: `velo replicate rm` ends a policy, and `velo purge` erases a version"
+                )));
+            }
+            text += &format!("Released {content} on {}.\n", list(&reply.nodes));
+            released.push(reply);
+        }
+        node.output.result(&json!({ "ok": true, "released": released }), || text)
     }
 
     /// Fails if pinned versions are built from `id`. With `--force`, unpins the versions whose chains contain

@@ -1,19 +1,41 @@
 //! `velo token`: access tokens for teams, CI jobs and dashboards.
 
+mod trust;
+
 use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::json;
-use velo_api::{AccessTokenRequest, AccessTokenView, CreatedToken, Grant, Right, Scope, Validity, routes};
+use velo_api::{
+    AccessTokenRequest, AccessTokenView, CreatedToken, Grant, Right, RotationRequest, Scope, Validity, routes,
+};
 use velo_context::control::Control;
 use velo_context::node::Node;
 use velo_context::output;
 use velo_peers::access::Secret;
 
+use super::du::Success;
+
 /// Manage the access tokens of clients. `velo cluster token` admits nodes instead
 #[derive(Debug, clap::Subcommand)]
 pub enum Token {
     Create(Create),
+    Trust(trust::TrustJobs),
+    /// Give a token a new secret, and print it once
+    ///
+    /// The token keeps its id and its rights, and the tokens that it has created keep working. A token can rotate itself,
+    /// but only its creator or the operator can extend its life.
+    Rotate {
+        /// Its id or label
+        #[arg(value_name = "ID|LABEL")]
+        token: String,
+        /// Time for which the present secret still works. Use 0s if it has leaked
+        #[arg(long, value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
+        overlap: Duration,
+        /// Lifetime of the new secret [default: that of the present one]
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        expires: Option<Duration>,
+    },
     /// List the tokens that are valid
     Ls {
         /// Also list the revoked ones, and those that expired in the last week
@@ -40,6 +62,9 @@ pub struct Create {
     label: String,
     #[command(flatten)]
     rights: Rights,
+    /// Read content, and let the tokens that this one creates read it too
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',', requires = "administer")]
+    share: Vec<Scope>,
     /// Lifetime, such as 12h or 1y
     #[arg(long, value_name = "TIME", default_value = "90d", value_parser = humantime::parse_duration)]
     expires: Duration,
@@ -57,9 +82,51 @@ struct Rights {
     /// Upload content, and change names and their policies
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
     write: Vec<Scope>,
-    /// Create and revoke tokens. With '*', do everything
+    /// Create and revoke tokens, and remove content. With '*', do everything
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
     administer: Vec<Scope>,
+}
+
+impl Rights {
+    fn into_grants(self) -> Vec<Grant> {
+        let rights = [Right::Observe, Right::Read, Right::Write, Right::Administer];
+        let scopes = rights.into_iter().zip([self.observe, self.read, self.write, self.administer]);
+        scopes.flat_map(|(right, scopes)| scopes.into_iter().map(move |on| Grant { right, on })).collect()
+    }
+}
+
+/// Describes the rights of a token, and the jobs that have them.
+fn describe(token: &AccessTokenView) -> String {
+    let mut text = format_rights(&token.grants);
+    text.extend(token.shares.iter().map(|on| format!(", share {on}")));
+    if let Some(trust) = &token.trust {
+        text += &format!("; for issuer {}, audience {}", trust.issuer, trust.audience);
+        text.extend(trust.conditions.iter().map(|condition| format!(", {condition}")));
+    }
+    text
+}
+
+/// Prints a new secret. Standard error often ends in a log, so it gets only the note.
+fn print_secret(node: &Node, created: &CreatedToken, verb: &str) -> anyhow::Result<()> {
+    let CreatedToken { view, token, s3_access_key, s3_secret_key } = created;
+    node.output.note(format!(
+        "{verb} the token `{}` ({}) until {} UTC, with the rights: {}\nIt is shown only now.",
+        view.label,
+        view.id,
+        output::date(view.expires_ms),
+        describe(view),
+    ));
+    node.output.result(&Success::of(created), || {
+        match std::io::IsTerminal::is_terminal(&std::io::stdout()) && !node.output.quiet {
+            true => format!("VELO_ACCESS_TOKEN={token}\nAWS_ACCESS_KEY_ID={s3_access_key}\nAWS_SECRET_ACCESS_KEY={s3_secret_key}"),
+            false => token.clone(),
+        }
+    })
+}
+
+/// Keeps a secret out of the path of a request.
+fn without_secret(token: String) -> String {
+    Secret::find(&token).map_or(token, |secret| secret.id().to_string())
 }
 
 pub fn format_rights(grants: &[Grant]) -> String {
@@ -76,6 +143,7 @@ pub fn create(
         label,
         grants,
         expires_s: lifetime.as_secs(),
+        ..AccessTokenRequest::default()
     }))
 }
 
@@ -97,38 +165,38 @@ impl Token {
                     format!("AWS_ACCESS_KEY_ID={access_key}\nAWS_SECRET_ACCESS_KEY={secret_key}")
                 })
             }
-            Self::Create(Create { label, rights: Rights { observe, read, write, administer }, expires }) => {
-                let rights = [Right::Observe, Right::Read, Right::Write, Right::Administer];
-                let scopes = rights.into_iter().zip([observe, read, write, administer]);
-                let grants =
-                    scopes.flat_map(|(right, scopes)| scopes.into_iter().map(move |on| Grant { right, on }));
+            Self::Trust(command) => command.run(node),
+            Self::Rotate { token, overlap, expires } => {
+                let request = RotationRequest {
+                    overlap_s: overlap.as_secs(),
+                    expires_s: expires.map(|time| time.as_secs()),
+                };
+                let rotated =
+                    control()?.send(routes::RotateToken::request(without_secret(token), &request))?;
+                print_secret(node, &rotated, "Renewed")?;
+                node.output.note(match rotated.view.previous_expires_ms {
+                    Some(end_ms) => format!("The previous secret works until {} UTC.", output::date(end_ms)),
+                    None => "The previous secret no longer works.".to_owned(),
+                });
+                Ok(())
+            }
+            Self::Create(Create { label, rights, share, expires }) => {
+                let request = AccessTokenRequest {
+                    label,
+                    grants: rights.into_grants(),
+                    expires_s: expires.as_secs(),
+                    shares: share,
+                    trust: None,
+                };
                 let earlier = valid_tokens(&control()?)?;
-                let created = create(&control()?, label, grants.collect(), expires)?;
+                let created = control()?.send(routes::CreateToken::request(&request))?;
                 if let Some(other) = earlier.iter().find(|other| other.label == created.view.label) {
                     node.output.warn(format!(
                         "the token {} has this label too, so `velo token revoke` needs an id",
                         other.id
                     ));
                 }
-                let (view, mut result) = (&created.view, serde_json::to_value(&created)?);
-                result["ok"] = true.into();
-                // Standard error often ends in a log, so it gets no secret.
-                node.output.note(format!(
-                    "Created the token `{}` ({}) until {} UTC, with the rights: {}\nIt is shown only now.",
-                    view.label,
-                    view.id,
-                    output::date(view.expires_ms),
-                    format_rights(&view.grants),
-                ));
-                node.output.result(&result, || {
-                    match std::io::IsTerminal::is_terminal(&std::io::stdout()) && !node.output.quiet {
-                        true => format!(
-                            "VELO_ACCESS_TOKEN={}\nAWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}",
-                            created.token, created.s3_access_key, created.s3_secret_key
-                        ),
-                        false => created.token.clone(),
-                    }
-                })
+                print_secret(node, &created, "Created")
             }
             Self::Ls { all } => {
                 let mut tokens = control()?.send(routes::ListTokens::request())?;
@@ -136,8 +204,9 @@ impl Token {
                 node.output.result(&json!({ "ok": true, "tokens": tokens }), || format_tokens(&tokens))
             }
             Self::Revoke { token } => {
-                let token = Secret::find(&token).map_or(token, |secret| secret.id().to_string());
-                let control = control()?;
+                let token = without_secret(token);
+                // The holder of that token may be flooding the port.
+                let control = node.remote.clone().map_or_else(|| Control::over_socket(&node.paths()), Ok)?;
                 let mut ended = valid_tokens(&control)?;
                 let revoked = control.send(routes::RevokeToken::request(&token))?;
                 // The caller's own token may be among them.
@@ -174,7 +243,7 @@ fn format_tokens(tokens: &[AccessTokenView]) -> String {
             Validity::Expired => "expired".to_owned(),
             Validity::Revoked => "revoked".to_owned(),
         };
-        vec![token.label.clone(), token.id.clone(), end, token.creator.clone(), format_rights(&token.grants)]
+        vec![token.label.clone(), token.id.clone(), end, token.creator.clone(), describe(token)]
     };
     output::table(
         &["label", "id", "expires (UTC)", "created by", "rights"],

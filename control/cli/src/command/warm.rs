@@ -60,7 +60,7 @@ impl Warm {
         let exit_status = |view: &WarmView| failure(view).map_or(DONE, |(status, _)| status);
         let view = import::with_credentials(&control, &self.what, exit_status, |hub, token| {
             let request = WarmRequest { what: self.what.clone(), nodes: self.nodes.clone(), hub, token };
-            Self::warm(node, &control, &request, &interrupt)
+            node.on_one_node(|node| Self::warm(node, &node.control()?, &request, &interrupt))
         })?;
         let seconds = started.elapsed().as_secs_f64();
         node.output.result_with_status(&Summary { view: &view, seconds }, failure(&view), || {

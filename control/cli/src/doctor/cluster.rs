@@ -85,6 +85,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     findings.push(check_reachability(&others, &responders.collect()));
     findings.extend(super::network::check(node));
     findings.extend(clocks.as_ref().map(check_clocks));
+    findings.extend(check_anonymous_access(node));
     findings
 }
 
@@ -166,6 +167,20 @@ fn check_reachability(others: &[&PeerView], responders: &HashSet<&str>) -> Findi
         output::name_list(unreachable.iter().map(String::as_str))
     );
     Finding::new(Verdict::Warning, "members", message, remedy)
+}
+
+/// One member that serves callers without a token opens the content of all teams.
+fn check_anonymous_access(node: &Node) -> Option<Finding> {
+    let access = node.control().ok()?.send(routes::GetAnonymousAccess::request()).ok()?;
+    let list = |nodes: &[String]| output::name_list(nodes.iter().map(String::as_str));
+    let others = match (&access.allowed[..], &access.unknown[..]) {
+        _ if access.refused.is_empty() => return None,
+        ([], []) => return Some(Finding::good("access", "all members require a token")),
+        ([], unknown) => format!("unknown on {}", list(unknown)),
+        (allowed, _) => format!("true on {}, where anybody can read through the endpoints", list(allowed)),
+    };
+    let message = format!("`http.anonymous` is false on {}, but {others}", list(&access.refused));
+    Some(Finding::new(Verdict::Warning, "access", message, "set `http.anonymous = false` on every node"))
 }
 
 /// Checks the clock skew between this node and the other members.

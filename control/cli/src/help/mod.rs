@@ -12,7 +12,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Watch and diagnose", &["status", "peers", "dashboard", "top", "doctor", "bench", "profile", "verify"]),
     (
         "Administer the cluster",
-        &["config", "cluster", "token", "login", "logout", "backup", "drain", "upgrade"],
+        &["config", "cluster", "token", "prefix", "login", "logout", "backup", "drain", "upgrade"],
     ),
     ("Integrate", &["daemon", "kubernetes", "csi", "completions"]),
 ];

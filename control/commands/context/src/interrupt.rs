@@ -13,6 +13,8 @@ use crate::exit::{self, Failure};
 #[derive(Debug, Clone)]
 pub struct Interrupt(Arc<AtomicBool>);
 
+static CAUGHT: std::sync::OnceLock<Arc<AtomicBool>> = std::sync::OnceLock::new();
+
 impl Interrupt {
     /// Installs the signal handlers.
     pub fn catch() -> anyhow::Result<Self> {
@@ -27,6 +29,7 @@ impl Interrupt {
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&flag)))
             .context("cannot install signal handlers")?;
         }
+        CAUGHT.get_or_init(|| Arc::clone(&flag));
         Ok(Self(flag))
     }
 
@@ -34,6 +37,11 @@ impl Interrupt {
     pub fn catch_hangup(&self) -> anyhow::Result<()> {
         signal_hook::flag::register(SIGHUP, Arc::clone(&self.0)).context("cannot install signal handlers")?;
         Ok(())
+    }
+
+    /// Returns the flag of this process. Without one, a signal ends the process.
+    pub(crate) fn current() -> Self {
+        Self(CAUGHT.get().cloned().unwrap_or_default())
     }
 
     /// Returns a flag that no signal sets.

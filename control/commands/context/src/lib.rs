@@ -11,5 +11,6 @@ pub mod login;
 pub mod node;
 pub mod output;
 pub mod progress;
+pub mod retry;
 pub mod sources;
 pub mod table;

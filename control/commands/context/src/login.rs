@@ -2,11 +2,10 @@
 
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use velo_api::Server;
-use velo_peers::access::Secret;
 
 use crate::exit::Failure;
 
@@ -53,15 +52,22 @@ pub fn parse_url(text: &str) -> anyhow::Result<String> {
 
 /// Extracts the access token from a text, as people paste and save it.
 pub fn parse_token(text: &str) -> anyhow::Result<String> {
-    // Windows saves UTF-16.
-    let secret = Secret::find(&text.replace('\0', ""));
     let reason = "this is no access token: one has `velo_` and 64 digits, and `velo token create` makes it";
-    secret.map(|secret| secret.reveal()).ok_or_else(|| Failure::usage(reason))
+    Server::find_token(text).ok_or_else(|| Failure::usage(reason))
+}
+
+fn read_token(path: &Path) -> anyhow::Result<String> {
+    let unreadable =
+        |error| Failure::usage(format!("cannot read VELO_ACCESS_TOKEN_FILE, {}: {error}", path.display()));
+    Ok(String::from_utf8_lossy(&std::fs::read(path).map_err(unreadable)?).into_owned())
 }
 
 /// Completes the settings for a server. The stored token goes only to the server that it was stored for.
 pub fn for_server(address: &str) -> anyhow::Result<Server> {
-    let (url, token) = (parse_url(address)?, variable("VELO_ACCESS_TOKEN"));
+    let url = parse_url(address)?;
+    let token = variable("VELO_ACCESS_TOKEN");
+    let token_file = variable("VELO_ACCESS_TOKEN_FILE").filter(|_| token.is_none()).map(PathBuf::from);
+    let token = token_file.as_deref().map(read_token).transpose()?.or(token);
     // A job whose secret is missing must not run with the rights of whoever is logged in.
     if token.is_none() && std::env::var_os("VELO_ACCESS_TOKEN").is_some() {
         return Err(Failure::usage(
@@ -77,5 +83,10 @@ pub fn for_server(address: &str) -> anyhow::Result<Server> {
         ))
     };
     let token = parse_token(&token.or(stored_token).ok_or_else(absent)?)?;
-    Ok(Server { url, token, ca_file: variable("VELO_CA_FILE").map(PathBuf::from).or(ca_file.flatten()) })
+    Ok(Server {
+        url,
+        token,
+        token_file,
+        ca_file: variable("VELO_CA_FILE").map(PathBuf::from).or(ca_file.flatten()),
+    })
 }

@@ -8,7 +8,7 @@ use velo_config::{Config, Paths};
 use velo_object::ObjectId;
 use velo_socket::{Client, ClientError, ErrorCode, OwnedRoot, Owner};
 
-use crate::control::Control;
+use crate::control::{Control, MAX_LOST_NODES};
 use crate::exit::{self, Failure};
 use crate::global::Global;
 use crate::output::Output;
@@ -141,6 +141,23 @@ impl Node {
             return Control::over_socket(&self.paths());
         }
         Control::find(&self.paths())
+    }
+
+    /// Runs work that has state on one node. If the node behind a server is lost, the work starts again on another.
+    pub fn on_one_node<T>(&self, mut work: impl FnMut(&Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let Some(server) = &self.remote else { return work(self) };
+        let mut attempt = || work(&Self { remote: Some(server.bound()), ..self.clone() });
+        for _ in 0..MAX_LOST_NODES {
+            match attempt() {
+                Err(error)
+                    if matches!(error.downcast_ref(), Some(velo_api::client::ClientError::NodeLost(_))) =>
+                {
+                    self.output.note("The node has stopped or restarted. The command continues on the next one that responds.");
+                }
+                result => return result,
+            }
+        }
+        attempt()
     }
 
     /// Resolves an id, id prefix or name. A full id needs no local daemon.

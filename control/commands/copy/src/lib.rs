@@ -9,6 +9,5 @@ pub mod mount;
 pub mod policy_pins;
 pub mod put;
 pub mod readers;
-mod retry;
 pub mod room;
 pub mod vm;

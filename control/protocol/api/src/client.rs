@@ -14,6 +14,7 @@ use velo_config::Paths;
 use crate::error::{ErrorBody, ErrorView};
 use crate::routes::{ByteStream, Events, Json, Raw, Request, Route};
 use crate::server::{Server, ServerError, remedy};
+use crate::session::{NODE_HEADER, Session, seconds};
 use crate::status::ControlJson;
 
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
@@ -56,7 +57,13 @@ pub enum ClientError {
     Decode(String, #[source] serde_json::Error),
     /// The request body cannot be serialised.
     #[error(transparent)]
-    Encode(serde_json::Error),
+    Encode(std::sync::Arc<serde_json::Error>),
+    /// The server or a proxy is overloaded, and asks for this pause. The request has had no effect.
+    #[error("{0}")]
+    Busy(Box<Self>, Duration),
+    /// The node that served the earlier requests has stopped or restarted. The request has had no effect.
+    #[error("the node behind {0} has stopped or restarted: repeat the command")]
+    NodeLost(String),
 }
 
 impl ClientError {
@@ -64,7 +71,9 @@ impl ClientError {
     pub fn code(&self) -> Option<&str> {
         match self {
             Self::Server(error) => Some(&error.code),
-            Self::NotRunning(_)
+            Self::Busy(error, _) => error.code(),
+            Self::NodeLost(_)
+            | Self::NotRunning(_)
             | Self::Inaccessible(_)
             | Self::NoResponse(..)
             | Self::NoStream(..)
@@ -86,6 +95,8 @@ pub struct Client {
     token: String,
     hub: Option<SocketAddr>,
     timeout: Option<Duration>,
+    /// Only a client for another host has one.
+    session: Option<Session>,
 }
 
 impl Client {
@@ -109,6 +120,7 @@ impl Client {
             address: Some(ready.http),
             token: token.trim().to_owned(),
             hub: ready.hub,
+            session: None,
             timeout: Some(DEFAULT_TIMEOUT),
         })
     }
@@ -116,7 +128,15 @@ impl Client {
     /// Prepares connections to a node on another host.
     pub fn remote(server: &Server) -> Result<Self, ServerError> {
         let (agent, base_url, token) = (server.agent()?, server.url.clone(), server.token.clone());
-        Ok(Self { agent, base_url, address: None, token, hub: None, timeout: Some(DEFAULT_TIMEOUT) })
+        Ok(Self {
+            agent,
+            base_url,
+            address: None,
+            token,
+            hub: None,
+            session: Some(Session::new(server)),
+            timeout: Some(DEFAULT_TIMEOUT),
+        })
     }
 
     /// Like [`Client::find`], but connects to the API's Unix socket, which also works from another network
@@ -132,6 +152,25 @@ impl Client {
     /// Returns a client with another limit on the total duration of each request or event stream.
     pub fn with_timeout(&self, timeout: Option<Duration>) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a client that stays with the next node that responds, and fails with [`ClientError::NodeLost`] after its end.
+    pub fn bound(&self) -> Self {
+        Self { session: self.session.as_ref().map(Session::bound), ..self.clone() }
+    }
+
+    /// Lets another node serve the next request. Returns false if the client is [bound](Self::bound).
+    pub fn leave_node(&self) -> bool {
+        self.session
+            .as_ref()
+            .filter(|session| !session.is_bound)
+            .map(|session| session.node().take())
+            .is_some()
+    }
+
+    /// Returns the remaining lifetime of the token, if a server has warned of its end.
+    pub fn token_expires_in(&self) -> Option<Duration> {
+        self.session.as_ref()?.expires_in.get().copied()
     }
 
     /// Returns the address of the local node.
@@ -275,7 +314,12 @@ impl Client {
     }
 
     fn prepare<B>(&self, request: RequestBuilder<B>) -> RequestBuilder<B> {
-        let request = request.header("Authorization", format!("Bearer {}", self.token));
+        let renewed = self.session.as_ref().and_then(Session::renewed_token);
+        let mut request =
+            request.header("Authorization", format!("Bearer {}", renewed.as_ref().unwrap_or(&self.token)));
+        if let Some(node) = self.session.as_ref().and_then(|session| session.node().clone()) {
+            request = request.header(NODE_HEADER, node);
+        }
         request.config().timeout_global(self.timeout).build()
     }
 
@@ -325,12 +369,29 @@ impl Client {
         })?;
         let status = response.status();
         if status.is_success() {
+            self.session.iter().for_each(|session| session.handle_response(response.headers()));
             return Ok(response);
         }
-        Err(match serde_json::from_slice::<ErrorBody>(&self.read_to_end(response)?) {
-            Ok(body) => ClientError::Server(body.error),
-            Err(_) => ClientError::Status(path.to_owned(), status),
-        })
+        let pause = seconds(response.headers(), "retry-after");
+        let (error, pause) = match serde_json::from_slice::<ErrorBody>(&self.read_to_end(response)?) {
+            Ok(_) if status == StatusCode::MISDIRECTED_REQUEST => {
+                return Err(ClientError::NodeLost(self.base_url.clone()));
+            }
+            Ok(body) => (ClientError::Server(body.error), pause),
+            // Proxies rarely send the header. Their 503 can also mean that no node is left.
+            Err(_) => (
+                ClientError::Status(path.to_owned(), status),
+                pause.or((status == StatusCode::TOO_MANY_REQUESTS).then_some(Duration::ZERO)),
+            ),
+        };
+        Err(
+            match pause
+                .filter(|_| matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE))
+            {
+                Some(pause) => ClientError::Busy(error.into(), pause),
+                None => error,
+            },
+        )
     }
 }
 

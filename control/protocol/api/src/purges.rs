@@ -52,6 +52,9 @@ pub struct PurgeView {
     pub started_ms: Option<u64>,
     /// The members.
     pub nodes: Vec<PurgeNode>,
+    /// Whether sizes and other names are left out, because the caller may not observe all names.
+    #[serde(default)]
+    pub restricted: bool,
 }
 
 /// The state of a purge on one node.

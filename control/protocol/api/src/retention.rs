@@ -57,6 +57,9 @@ pub struct DiskUsage {
     pub reasons: BTreeMap<Reason, u64>,
     /// The bytes of Git repositories, databases and quarantined files.
     pub other_bytes: u64,
+    /// The bytes of unfinished uploads.
+    #[serde(default)]
+    pub incoming_bytes: u64,
     /// The bytes with a pin of 0.16.0 or earlier, which no rule releases.
     #[serde(default)]
     pub unknown_owner_bytes: u64,

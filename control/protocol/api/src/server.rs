@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use ureq::Agent;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+use velo_peers::access::{Secret, find_jwt};
 
 /// The default port of the API.
 const PORT: u16 = 7441;
@@ -41,6 +42,9 @@ pub struct Server {
     /// A PEM file with the certificates to trust instead of the system's.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
+    /// The file from which the token was read. It is read again for each request, because such tokens are renewed.
+    #[serde(skip)]
+    pub token_file: Option<PathBuf>,
 }
 
 impl std::fmt::Debug for Server {
@@ -90,6 +94,13 @@ impl Server {
             Some("http" | "https") => Ok(url),
             _ => Err(ServerError::Address),
         }
+    }
+
+    /// Extracts an access token or an OpenID Connect token from a text, as people paste and save it.
+    pub fn find_token(text: &str) -> Option<String> {
+        // Windows saves UTF-16.
+        let text = text.replace('\0', "");
+        Secret::find(&text).map(|secret| secret.reveal()).or_else(|| find_jwt(&text).map(str::to_owned))
     }
 
     /// Returns an agent that follows no redirects, so that only this server sees the token.

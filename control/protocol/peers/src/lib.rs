@@ -54,6 +54,7 @@ pub mod retention;
 pub mod signed;
 pub mod table;
 pub mod table_messages;
+pub mod tunnel;
 pub mod uploads;
 pub mod versions;
 pub mod warming;

@@ -196,6 +196,8 @@ pub enum PeerRequest {
     Leaving(LeavingRequest),
     /// About the backup in the origin. [`PeerResponse::Backup`]. Since 0.17.0.
     Backup(BackupRequest),
+    /// A step of the forwarded HTTP request with this number.
+    Tunnel(u64, crate::tunnel::Step),
 }
 
 /// A request for several members.
@@ -421,6 +423,8 @@ pub enum PeerResponse {
     TakenOver(bool),
     /// To [`PeerRequest::Backup`].
     Backup(BackupResponse),
+    /// The state of a forwarded HTTP request.
+    Tunnel(crate::tunnel::Progress),
 }
 
 impl PeerResponse {
@@ -472,9 +476,8 @@ impl PeerRequest {
     /// Returns whether the request can be repeated, and has the same effect whichever member sends it.
     pub fn may_be_relayed(&self) -> bool {
         match self {
-            Self::Push(_) | Self::Upload(UploadRequest::Push(_)) | Self::Access(AccessRequest::Push(_)) => {
-                true
-            }
+            Self::Push(_) | Self::Upload(UploadRequest::Push(_)) => true,
+            Self::Access(request) => request.may_be_relayed(),
             Self::Rollout(request) => {
                 matches!(request, RolloutRequest::Push(_) | RolloutRequest::PushPlacement(_))
             }
@@ -498,6 +501,7 @@ impl PeerRequest {
             Self::List(request) => request.source.len() <= MAX_PAGE_BYTES,
             Self::Renew { request } | Self::Admit(_, request) => request.len() <= 16 << 10,
             Self::Access(request) => request.within_limits(),
+            Self::Tunnel(..) => true,
             Self::Download(request) => request.within_limits(),
             Self::Backup(request) => request.within_limits(),
             Self::Leaving(request) => request.within_limits(),

@@ -2,7 +2,7 @@
 
 use velo_object::compat::Release;
 
-use crate::access::{AccessRequest, AccessResponse, Token};
+use crate::access::{AccessRequest, AccessResponse, Limits, Terms, Token};
 use crate::backup::{BackupPolicy, BackupRequest, BackupResponse};
 use crate::messages::{PeerRequest, PeerResponse, SignedRecord};
 use crate::replication::rollout::{Placement, RolloutRequest, RolloutResponse, Targets};
@@ -162,5 +162,37 @@ impl Messages for Token {
 
     fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
         vec![PeerRequest::Access(AccessRequest::Push(records))]
+    }
+}
+
+impl Messages for Terms {
+    const SINCE: Release = AccessRequest::TEAMS_SINCE;
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Access(AccessRequest::PullTerms(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        Token::page(response)
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Access(AccessRequest::PushTerms(records))]
+    }
+}
+
+impl Messages for Limits {
+    const SINCE: Release = AccessRequest::TEAMS_SINCE;
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Access(AccessRequest::PullLimits(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        Token::page(response)
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Access(AccessRequest::PushLimits(records))]
     }
 }

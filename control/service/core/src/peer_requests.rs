@@ -243,7 +243,7 @@ impl Layer for Core {
             PeerRequest::Copy(inner) => self.placer.handle(inner).await,
             PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
             PeerRequest::Retention(inner) => self.retention.handle(inner).await,
-            PeerRequest::Access(inner) => Ok(self.access.handle(inner).await),
+            PeerRequest::Access(inner) => Ok(self.access.handle(inner).await?),
             PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.placer.reports(&ids).await)),
             PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
             PeerRequest::Resolve(prefix) => {
@@ -301,6 +301,7 @@ impl Layer for Core {
             | PeerRequest::Upload(_)
             | PeerRequest::Build(_)
             | PeerRequest::Leaving(_)
+            | PeerRequest::Tunnel(..)
             | PeerRequest::Backup(_)
             | PeerRequest::Overview { .. }
             | PeerRequest::Usage

@@ -34,6 +34,8 @@ use crate::velod::Velod;
 pub struct Setup {
     /// The node's data directory.
     pub data_dir: PathBuf,
+    /// The directories for unfinished uploads, one on each disk of the store.
+    pub incoming_dirs: Vec<PathBuf>,
     /// The properties that the node publishes to other members.
     pub profile: Profile,
     /// URL of the Hugging Face hub.
@@ -164,7 +166,8 @@ impl Core {
             setup.copies_kept_versions,
         );
         let placer = Arc::new(placer.await?);
-        let access = Arc::new(Access::open(&cluster, &names, audit, setup.allows_anonymous).await?);
+        let access =
+            Arc::new(Access::open(&cluster, &names, &retention, audit, setup.allows_anonymous).await?);
         let sync = Arc::new(AntiEntropy::new(
             Arc::clone(&cluster),
             names.table(),
@@ -178,6 +181,8 @@ impl Core {
                 Box::new(retention.purges.log().orders.clone()),
                 Box::new(retention.purges.log().timed.clone()),
                 Box::new(access.tokens.table.clone()),
+                Box::new(access.tokens.terms.clone()),
+                Box::new(access.prefixes.limits.clone()),
                 Box::new(retention.history.backup.policies.clone()),
             ],
         ));

@@ -116,7 +116,7 @@ async fn start_catch_up(core: &Core, loops: &Loops, caught_up: watch::Sender<boo
             names.resume_changes(pause).await;
             loops.start("voters", &names, Names::maintenance_loop);
         };
-        tokio::join!(access.tokens.catch_up(), resume_names);
+        tokio::join!(access.tokens.catch_up(&access.prefixes.limits), resume_names);
     });
 }
 

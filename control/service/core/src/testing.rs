@@ -134,6 +134,7 @@ pub fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
         audit: velo_config::Audit::default(),
         builds: Default::default(),
         allows_anonymous: true,
+        incoming_dirs: Vec::new(),
     }
 }
 

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -58,6 +58,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// The node has no identity, a port is in use, the configuration is invalid, or a task has failed and cannot restart.
 pub fn run(config: Config, on_start: impl FnOnce(Reload)) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
+    velo_runtime::host::set_memory_bytes(memory_bytes(&config));
     let workers = velo_runtime::host::runtime_workers();
     velo_files::memory::limit_heap_retention(workers);
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -76,6 +77,16 @@ pub fn run(config: Config, on_start: impl FnOnce(Reload)) -> anyhow::Result<()> 
         Err(error) => std::fs::write(error_file, format!("{error:#}\n")),
     };
     result
+}
+
+/// Returns the memory of the cgroup or the host, without velod's caches of content.
+fn memory_bytes(config: &Config) -> u64 {
+    let host = rustix::system::sysinfo();
+    let limit_bytes = velo_config::cgroup::memory_limit_bytes()
+        .unwrap_or(u64::MAX)
+        .min(host.totalram * u64::from(host.mem_unit));
+    // velod lowers a memory tier that leaves too little.
+    limit_bytes.saturating_sub(config.store.memory.0 + config.store.hot_memory.0).max(limit_bytes / 8)
 }
 
 async fn serve_until_signal(
@@ -242,7 +253,11 @@ pub(crate) fn setup(
         fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
         seeds,
     };
+    let paths = config.paths();
+    let incoming_dir =
+        |dir: &PathBuf| if *dir == paths.store_dir() { paths.incoming_dir() } else { dir.join("incoming") };
     Ok(Setup {
+        incoming_dirs: config.content_dirs().iter().map(incoming_dir).collect(),
         data_dir: config.paths().data_dir().to_owned(),
         profile,
         hub: velo_endpoints::hub::upstream_url(&config.hub, config.hub.listen)?,

@@ -1,6 +1,6 @@
 //! Dispatches the requests of other nodes to the services of the top layer, and starts their loops.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use velo_core::loops::Loops;
@@ -53,6 +53,14 @@ impl Layer for Services {
             }
             PeerRequest::Backup(BackupRequest::Query(name)) => {
                 Ok(PeerResponse::Backup(BackupResponse::Attempt(self.backups.attempt(&name))))
+            }
+            PeerRequest::Tunnel(number, step) => {
+                let exit = self
+                    .tunnel
+                    .get()
+                    .and_then(Weak::upgrade)
+                    .ok_or_else(|| Failure::unavailable("its API is not open"))?;
+                exit.handle(node, number, step).await.map(PeerResponse::Tunnel)
             }
             PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {

@@ -9,7 +9,7 @@
 
 use std::net::SocketAddr;
 use std::ops::{Deref, Range};
-use std::path::Path;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use velo_endpoints::packages;
 use velo_endpoints::s3::{self, S3Node};
 use velo_endpoints::uploads::Uploads;
 use velo_http_server::caller::{Port, identify};
+use velo_http_server::incoming::Incoming;
 use velo_http_server::{
     ApiError, ContentReader, HostNames, ImportFailure, MIRROR_STALL_TIMEOUT, Node, STALL_TIMEOUT, Tls, guard,
     serve,
@@ -116,7 +117,12 @@ fn protect(
     format_error: fn(ApiError) -> Response,
 ) -> Router {
     let router = guard::open_port(router, &services.metrics, names, format_error);
-    identify(router, services, Port { name, public_paths: &[], format_error })
+    // Only its signature identifies an S3 request.
+    identify(
+        router,
+        &services.gate,
+        Port { name, public_paths: &[], admits_callers: name == "s3", format_error },
+    )
 }
 
 /// Returns the routes for `hub.listen`.
@@ -209,8 +215,8 @@ impl S3Node for LocalNode {
         &self.services.velod
     }
 
-    fn temporary_dir(&self) -> &Path {
-        self.services.cluster.paths.data_dir()
+    fn incoming(&self) -> &Incoming {
+        &self.services.incoming
     }
 
     fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError> {

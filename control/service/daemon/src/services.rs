@@ -1,7 +1,7 @@
 //! Constructs the services of the control daemon in dependency order.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use velo_backup::Backups;
@@ -11,6 +11,8 @@ use velo_core::transfers::cache::Cache;
 use velo_core::{Core, Setup};
 use velo_endpoints::builds::BuildCache;
 use velo_endpoints::uploads::Uploads;
+use velo_http_server::incoming::Incoming;
+use velo_http_server::{Gate, TunnelExit};
 use velo_origin_client::ObjectStores;
 use velo_repositories::Repositories;
 use velo_upstream::UpstreamServices;
@@ -30,6 +32,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// All services, shared by the handlers of HTTP and peer requests. The value dereferences to the layer below.
 pub struct Services {
     pub(crate) upstream: UpstreamServices,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) incoming: Arc<Incoming>,
+    /// The API, for the requests that members pass on. Its router owns it.
+    pub(crate) tunnel: OnceLock<Weak<TunnelExit>>,
     pub(crate) uploads: Arc<Uploads>,
     pub(crate) builds: Arc<BuildCache>,
     pub(crate) repositories: Arc<Repositories>,
@@ -54,7 +60,8 @@ impl Services {
         let upstream = UpstreamServices::new(core, setup.clone(), stores);
         let Core { admission, cluster, names, placer, retention, rollouts, sync, transfers, .. } = &*upstream;
         let uploads = Uploads::load(&upstream).await?;
-        let builds = BuildCache::open(&upstream, setup.builds).await?;
+        let incoming = Incoming::new(&upstream, setup.incoming_dirs);
+        let builds = BuildCache::open(&upstream, Arc::clone(&incoming), setup.builds).await?;
         let repositories = Arc::new(Repositories::new(
             setup.repositories,
             Arc::clone(cluster),
@@ -73,6 +80,7 @@ impl Services {
         problem_reporters.push(Arc::clone(rollouts) as _);
         problem_reporters.push(Arc::clone(retention) as _);
         problem_reporters.push(Arc::clone(&upstream.access.audit) as _);
+        problem_reporters.push(Arc::clone(&upstream.access.tokens) as _);
         problem_reporters.push(Arc::clone(&upstream.health) as _);
         problem_reporters.push(Arc::clone(&leaving) as _);
         problem_reporters.push(Arc::clone(&backups) as _);
@@ -92,6 +100,9 @@ impl Services {
         });
         let speed_tests = Arc::new(SpeedTests::new(Arc::clone(cluster)));
         Ok(Arc::new(Self {
+            gate: Gate::new(&upstream),
+            incoming,
+            tunnel: OnceLock::new(),
             upstream,
             uploads,
             builds,

@@ -3,7 +3,9 @@
 //! Missing content is fetched. A request waits only for its own range, which is sent as soon as it is
 //! verified.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
@@ -12,6 +14,8 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::Stream;
+use rustix::fs::{Advice, fadvise};
+use rustix::io::{ReadWriteFlags, preadv2};
 use velo_object::{BlobId, Entry, EntryKind, MAX_BLOB_BYTES, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
 use velo_runtime::boxed;
 
@@ -19,6 +23,9 @@ use super::ApiError;
 use super::range::{RequestedRange, parse_range};
 use super::reader::{ContentReader, OpenBlob};
 use super::sendfile::{self, SendfileQueue};
+
+/// The most that a response reads into memory at once. A slow client holds a few such chunks.
+pub const COPY_BYTES: u64 = 256 << 10;
 
 /// The source of a response body.
 pub enum Content {
@@ -75,8 +82,8 @@ pub fn response_head(headers: &HeaderMap, blob: BlobId, size: u64) -> (Response,
     let common_headers = [
         (header::ETAG, etag.clone()),
         (header::ACCEPT_RANGES, "bytes".to_owned()),
-        // The content of an id never changes.
-        (header::CACHE_CONTROL, "private, max-age=31536000, immutable".to_owned()),
+        // The URL may contain a name, which can get other content.
+        (header::CACHE_CONTROL, "private, no-cache".to_owned()),
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
     ];
     if header_value(header::IF_NONE_MATCH).is_some_and(matches_etag) {
@@ -123,7 +130,7 @@ pub fn chunks(
     let open_blob: Arc<OpenBlob> = open_blob.into();
     // For an incomplete blob, chunks end at piece boundaries, so that each read waits for only one piece.
     let chunk_bytes = if open_blob.complete { sendfile::MAX_RANGE_BYTES } else { PIECE_BYTES };
-    futures_util::stream::try_unfold(byte_range.start, move |position| {
+    futures_util::stream::try_unfold((byte_range.start, 0), move |(position, ready_end)| {
         // Holding the open blob keeps its transfer running.
         let (open_blob, end, queue) = (Arc::clone(&open_blob), byte_range.end, queue.clone());
         async move {
@@ -131,21 +138,35 @@ pub fn chunks(
                 return Ok(None);
             }
             let chunk_end = end.min((position / chunk_bytes + 1) * chunk_bytes);
-            open_blob.wait_with_read_ahead(position..chunk_end, end).await.map_err(io::Error::other)?;
+            if open_blob.complete || position >= ready_end {
+                open_blob.wait_with_read_ahead(position..chunk_end, end).await.map_err(io::Error::other)?;
+            }
             let (file, offset) = open_blob.position();
             if let Some(placeholder) =
                 queue.and_then(|queue| queue.placeholder(&file, offset + position, chunk_end - position))
             {
-                return Ok(Some((placeholder, chunk_end)));
+                return Ok(Some((placeholder, (chunk_end, chunk_end))));
             }
-            let read = velo_runtime::spawn_blocking(move || {
-                let mut chunk = vec![0; usize::try_from(chunk_end - position).unwrap_or(0)];
-                file.read_exact_at(&mut chunk, offset + position).map(|()| Bytes::from(chunk))
-            });
-            let chunk = read.await.map_err(io::Error::other)??;
-            Ok::<_, io::Error>(Some((chunk, chunk_end)))
+            let chunk = read_start(file, offset + position..offset + chunk_end, COPY_BYTES).await?;
+            let next = position + chunk.len() as u64;
+            Ok::<_, io::Error>(Some((chunk.into(), (next, chunk_end))))
         }
     })
+}
+
+/// Reads up to `max_bytes` at the start of a range. If they are not cached, the kernel also reads the rest ahead.
+pub async fn read_start(file: Arc<File>, range: Range<u64>, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; max_bytes.min(range.end - range.start) as usize];
+    tokio::task::coop::consume_budget().await;
+    let cached = preadv2(&file, &mut [IoSliceMut::new(&mut bytes)], range.start, ReadWriteFlags::NOWAIT);
+    if cached == Ok(bytes.len()) {
+        return Ok(bytes);
+    }
+    let read = move || {
+        let _ = fadvise(&file, range.start, NonZeroU64::new(range.end - range.start), Advice::WillNeed);
+        file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
+    };
+    velo_runtime::spawn_blocking(read).await?
 }
 
 impl ContentReader {
@@ -201,13 +222,9 @@ impl ContentReader {
             return Err(mismatch_error());
         }
         open_blob.wait_for_range(range).await?;
-        let size_bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
-        let read = velo_runtime::spawn_blocking(move || {
-            let mut content = vec![0; size_bytes];
-            let (file, offset) = open_blob.position();
-            file.read_exact_at(&mut content, offset + position).map(|()| content)
-        });
-        let content = read.await.map_err(io::Error::other).and_then(|read| read);
+        let (file, offset) = open_blob.position();
+        let content =
+            read_start(file, offset + position..offset + position + entry.size_bytes, u64::MAX).await;
         let content =
             content.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))?;
         if BlobId::of(&content) != entry.blob {

@@ -6,6 +6,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use velo_api::{ErrorBody, ErrorView};
 use velo_authority::AuthorityError;
+use velo_core::access::QuotaError;
 use velo_core::names::ChangeError;
 use velo_core::replication::PolicyError;
 use velo_core::resolve::ResolveError;
@@ -17,6 +18,9 @@ use velo_peers::refs::RefError;
 use velo_socket::ErrorCode;
 
 use crate::buffer::BufferError;
+
+/// The seconds after which a client may repeat a request that found the node overloaded.
+pub(crate) const RETRY_AFTER: HeaderValue = HeaderValue::from_static("10");
 
 /// An error that is sent to the caller as JSON.
 #[derive(Debug)]
@@ -52,6 +56,8 @@ impl IntoResponse for ApiError {
         let mut response = (self.status, Json(body)).into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        } else if self.code == "busy" {
+            response.headers_mut().insert(header::RETRY_AFTER, RETRY_AFTER);
         }
         response
     }
@@ -151,6 +157,15 @@ impl From<BufferError> for ApiError {
         match error {
             BufferError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, "busy", error),
             BufferError::TooLarge(_) | BufferError::Invalid(_) => Self::invalid(error),
+        }
+    }
+}
+
+impl From<QuotaError> for ApiError {
+    fn from(error: QuotaError) -> Self {
+        match error {
+            QuotaError::Exceeded { .. } => Self::new(StatusCode::INSUFFICIENT_STORAGE, "quota", error),
+            QuotaError::Unknown(_) => Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", error),
         }
     }
 }

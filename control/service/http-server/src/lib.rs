@@ -7,9 +7,13 @@
 
 pub mod buffer;
 pub mod caller;
+mod connection;
 pub mod content;
 pub mod error;
+pub mod fair;
+mod gate;
 pub mod guard;
+pub mod incoming;
 mod open_files;
 mod peer;
 pub mod pending;
@@ -20,6 +24,7 @@ mod serve;
 mod stall;
 mod tables;
 mod tls;
+mod tunnel;
 
 use std::ops::Deref;
 
@@ -30,11 +35,13 @@ use velo_peers::refs::Refs;
 
 pub use caller::Caller;
 pub use error::ApiError;
+pub use gate::Gate;
 pub use guard::HostNames;
 pub use reader::ContentReader;
 pub use serve::{serve, serve_unix};
 pub use stall::{MIRROR_STALL_TIMEOUT, STALL_TIMEOUT};
 pub use tls::Tls;
+pub use tunnel::{TunnelEntry, TunnelExit};
 
 /// Returns the base URL under which the client reached this node, directly or through a proxy.
 pub fn base_url(headers: &axum::http::HeaderMap) -> String {

@@ -1,6 +1,7 @@
 //! The other end of a connection, and its user if it is on this host.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::OnceLock;
 
 use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
@@ -66,6 +67,10 @@ impl ConnectionAddresses {
         is_found.then(|| field(UID_AT))
     }
 }
+
+/// The name of the user at the other end of a connection, once a request has looked it up.
+#[derive(Default)]
+pub(crate) struct LocalUser(pub(crate) OnceLock<Option<String>>);
 
 /// The user id of a client of a Unix socket.
 #[derive(Debug, Clone, Copy)]

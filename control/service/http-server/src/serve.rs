@@ -15,13 +15,14 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
-use tokio::sync::Semaphore;
+
 use tokio::time::timeout;
 use tower::Service as _;
 use velo_runtime::scope::Scope;
 use velo_socket::set_tcp_options;
 
-use super::peer::{ConnectionAddresses, UnixPeer};
+use super::connection::{Connection, Connections, max_connections};
+use super::peer::{ConnectionAddresses, LocalUser, UnixPeer};
 use super::sendfile::{SendfileQueue, Socket};
 use super::stall::{TimedBody, set_send_timeout};
 use super::tls::Tls;
@@ -29,8 +30,10 @@ use super::tls::Tls;
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Maximum number of connections to one port. Further ones wait in the listen backlog.
-const MAX_CONNECTIONS: usize = 1024;
+/// The number of connections that may wait to be accepted. A client whose connection is dropped waits for seconds.
+const BACKLOG: i32 = 4096;
+/// The most that the kernel keeps for a TLS client beyond what the network can take. It counts for the memory limit.
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
 /// Maximum wait for complete request headers, from the start of the connection or the previous response.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed `accept`. The usual cause, a lack of file descriptors, lasts a while.
@@ -45,12 +48,13 @@ pub async fn serve(
     stall_timeout: Duration,
     stop: impl Future<Output = ()> + Send,
 ) {
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let _ = rustix::net::listen(&listener, BACKLOG);
+    let open = Arc::<Connections>::default();
+    let limit = max_connections();
     let connections = GracefulShutdown::new();
 
     let accept = async {
-        loop {
-            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+        for number in 0.. {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {
@@ -60,12 +64,22 @@ pub async fn serve(
                 }
             };
             set_tcp_options(&stream);
-            let connection =
-                serve_connection(stream, router.clone(), tls.clone(), stall_timeout, connections.watcher());
+            let connection = open.insert(number, limit).await;
+            let serving = serve_connection(
+                (stream, Arc::clone(&connection)),
+                router.clone(),
+                tls.clone(),
+                stall_timeout,
+                connections.watcher(),
+            );
+            let open = Arc::clone(&open);
             velo_runtime::spawn(async move {
-                // Clients may disconnect at any time.
-                let _ = connection.await;
-                drop(permit);
+                tokio::select! {
+                    // Clients may disconnect at any time.
+                    _ = serving => {}
+                    () = connection.closed() => {}
+                }
+                open.remove(number);
             });
         }
     };
@@ -79,7 +93,7 @@ pub async fn serve(
 
 /// Serves one client. With TLS, local clients may still use plain HTTP, so commands need no certificate.
 async fn serve_connection(
-    stream: TcpStream,
+    (stream, connection): (TcpStream, Arc<Connection>),
     mut router: Router,
     tls: Option<Arc<Tls>>,
     stall_timeout: Duration,
@@ -87,8 +101,11 @@ async fn serve_connection(
 ) -> anyhow::Result<()> {
     let addresses = ConnectionAddresses { peer: stream.peer_addr()?, local: stream.local_addr()? };
     set_send_timeout(&stream, stall_timeout);
+    let user = Arc::<LocalUser>::default();
     let prepare = move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(addresses);
+        request.extensions_mut().insert(Arc::clone(&connection));
+        request.extensions_mut().insert(Arc::clone(&user));
         request.map(|body| TimedBody::new(Body::new(body), stall_timeout))
     };
     let mut http = http1::Builder::new();
@@ -99,6 +116,7 @@ async fn serve_connection(
         let mut first = [0];
         timeout(HEADER_TIMEOUT, stream.peek(&mut first)).await??;
         if first == [TLS_HANDSHAKE] {
+            socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES).ok();
             let stream = timeout(HEADER_TIMEOUT, tls.acceptor().accept(stream)).await??;
             // Without a `SendfileQueue`, bodies contain the real bytes.
             let service = service_fn(move |mut request: Request<Incoming>| {
@@ -142,7 +160,7 @@ pub fn serve_unix(path: &Path, router: Router) -> std::io::Result<()> {
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
-    use tokio::sync::oneshot;
+    use tokio::sync::{Semaphore, oneshot};
 
     use super::*;
     use crate::STALL_TIMEOUT;

@@ -62,7 +62,7 @@ fn entry_bytes(table: &Lookup) -> usize {
 
 impl Default for TableCache {
     fn default() -> Self {
-        Self::new(MAX_BYTES)
+        Self::new(velo_runtime::host::Budget::Cache.bytes(MAX_BYTES))
     }
 }
 

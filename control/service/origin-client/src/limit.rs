@@ -22,8 +22,14 @@ const MAX_SLEEP: Duration = Duration::from_secs(1);
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(5);
 /// Maximum number of servers whose measurements are kept.
 const MAX_LINKS: usize = 256;
-/// Maximum number of connections to one server on a small host. Each needs the memory of a piece.
+/// Maximum number of connections to one server on a small host.
 const MAX_CONNECTIONS: usize = 96;
+/// The memory of one connection: a piece, and the buffers of the HTTP client.
+const CONNECTION_BYTES: u64 = 2 << 20;
+
+fn max_connections() -> usize {
+    host::Budget::Upstream.count(host::scaled(MAX_CONNECTIONS), CONNECTION_BYTES)
+}
 
 /// The cluster's limits, and this node's use of its share.
 #[derive(Debug)]
@@ -93,7 +99,7 @@ impl Limit {
     /// Whether this node has recently used a limit that can restrict it in a cluster of `members` nodes.
     pub fn is_used(&self, members: usize) -> bool {
         let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() < ACTIVITY_WINDOW);
-        let limits_connections = self.connections_among(members as u64) < host::scaled(MAX_CONNECTIONS);
+        let limits_connections = self.connections_among(members as u64) < max_connections();
         is_recent(self.bytes.lock().last_used)
             || is_recent(self.requests.lock().last_used)
             || (limits_connections && is_recent(*self.last_connection.lock()))
@@ -119,7 +125,7 @@ impl Limit {
     }
 
     fn connections_among(&self, nodes: u64) -> usize {
-        let max = host::scaled(MAX_CONNECTIONS);
+        let max = max_connections();
         match self.connections_per_server.load(Ordering::Relaxed) {
             0 => max,
             all => (all / nodes).clamp(1, max as u64) as usize,

@@ -10,7 +10,9 @@ use velo_tests::{Cluster, Node, text};
 use super::{NAME, SMALL_FILE, Token, Upstream, call, is_refusal, put_model, spellings, write_model};
 
 /// The routes that any token with the right may call, because they show only its own part.
-const LISTINGS: [&str; 16] = [
+const LISTINGS: [&str; 18] = [
+    "prefixes",
+    "purges",
     "status",
     "peers",
     "live",
@@ -61,6 +63,9 @@ impl Subjects {
             ("POST", "/v1/imports") => ("", json!({ "url": url })),
             ("POST", "/v1/imports/{import}/files") => ("", json!({ "file": 0, "offset": 0 })),
             ("POST", "/v1/warm") => ("", json!({ "what": NAME, "nodes": "all" })),
+            ("PUT", "/v1/prefixes/{*prefix}") => ("", json!({})),
+            ("POST", "/v1/purges") => ("", json!({ "what": NAME, "dry_run": true })),
+            ("POST", "/v1/tokens/{*token}") => ("", json!({ "overlap_s": 0 })),
             ("POST", "/v1/tokens") => {
                 let grants = json!([{ "right": "read", "on": "team-a" }]);
                 ("", json!({ "label": "confidential", "grants": grants, "expires_s": 600 }))
@@ -82,6 +87,7 @@ impl Subjects {
             ("{file}", "0"),
             ("{number}", "1"),
             ("{node}", "absent"),
+            ("{*prefix}", "team-a"),
             ("{*token}", "confidential"),
         ];
         let path = values.iter().fold(route.path.clone(), |path, (key, value)| path.replace(key, value));
@@ -114,6 +120,8 @@ fn least_right(route: &RouteView) -> Option<Right> {
     let group = route.path.strip_prefix("/v1/").and_then(|path| path.split('/').next());
     match (route.method.as_str(), group) {
         (_, None) => (route.path == "/metrics").then_some(Right::Observe),
+        // A token may rotate itself.
+        ("POST", _) if route.path == "/v1/tokens/{*token}" => Some(Right::Observe),
         (_, Some("tokens" | "cluster" | "forges")) => Some(Right::Administer),
         ("GET", Some("blobs" | "outboards" | "trees" | "imports")) => Some(Right::Read),
         ("GET", _) | ("POST", Some("last-files")) => Some(Right::Observe),
@@ -192,7 +200,11 @@ fn every_route_checks_its_right() {
                 expect("another team", &other.bearer, &|_, body| body.contains(r#""lacks_root":true"#))
             }
             ("PUT", "puts/{id}" | "puts/{id}/{blob}") => {}
-            ("DELETE", "tokens/{*token}") => {
+            // It releases only the caller's own pins.
+            ("POST", "release/{id}") => {
+                expect("another team", &other.bearer, &|_, body| body.contains(r#""nodes":[]"#))
+            }
+            (_, "tokens/{*token}" | "purges/{number}") => {
                 expect("another team", &other.bearer, &|status, _| status == 404)
             }
             _ => expect("another team", &other.bearer, &|status, _| status == 403),

@@ -14,7 +14,8 @@ fn the_guide_sets_up_two_teams() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/teams.md"))
         .expect("the page");
     let blocks = page.split("```sh tests/tests/operate").skip(1).filter_map(|rest| rest.split("```").next());
-    let [certificate, tokens, laptop, job, revoke] = Vec::from_iter(blocks).try_into().expect("five blocks");
+    let [certificate, tokens, laptop, job, rotate, revoke] =
+        Vec::from_iter(blocks).try_into().expect("six blocks");
     let mut cluster = Cluster::start(1);
     let (model, dir) = (write_model(&cluster, "llama-3", 1), cluster.scratch.path().to_owned());
     std::os::unix::fs::symlink(velo_executable(), dir.join("velo")).expect("a link");
@@ -49,7 +50,8 @@ fn the_guide_sets_up_two_teams() {
     run(&laptop.replace("velo.example", &server), None);
     assert_same(&model, &cluster.path("copy"));
     assert!(run(&job.replace("velo.example", &server), None).contains("token ci-a"));
-    run(revoke, node);
+    run(rotate, None);
+    run(revoke, None);
     let names = run(
         "VELO_ACCESS_TOKEN=$(cat lead-b.token) velo ref ls; ! VELO_ACCESS_TOKEN=$(cat ci-a.token) velo ref ls",
         None,

@@ -2,12 +2,18 @@
 
 mod api;
 mod audit;
+mod balancer;
 mod endpoints;
 mod guide;
 mod ids;
+mod jobs;
+mod laptop;
+mod overload;
 mod page;
+mod prefixes;
 mod remote;
 mod revocation;
+mod rotation;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -33,7 +39,10 @@ struct Token {
 impl Token {
     /// Creates a token from the arguments of `velo token create`.
     fn create(node: &Node, arguments: &str) -> Self {
-        let created = node.json(&Vec::from_iter("token create".split(' ').chain(arguments.split(' '))));
+        Self::of(&node.json(&Vec::from_iter("token create".split(' ').chain(arguments.split(' ')))))
+    }
+
+    fn of(created: &Value) -> Self {
         let [bearer, access_key, secret_key] = ["token", "s3_access_key", "s3_secret_key"]
             .map(|key| created[key].as_str().expect("a secret").to_owned());
         Self { bearer, access_key, secret_key }

@@ -4,67 +4,17 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
-use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
-use velo_tests::{Cluster, Settings, text, velo_executable};
+use velo_tests::{Cluster, Settings, text};
 
+use super::laptop::Laptop;
 use super::{Token, put_model};
 use crate::tls::write_certificate;
-
-/// A user without a node.
-struct Laptop {
-    home: PathBuf,
-    environment: Vec<(&'static str, String)>,
-}
-
-impl Laptop {
-    fn new(cluster: &Cluster, environment: Vec<(&'static str, String)>) -> Self {
-        Self { home: cluster.path("home"), environment }
-    }
-
-    fn with_token(cluster: &Cluster, server: SocketAddr, token: &Token) -> Self {
-        Self::new(
-            cluster,
-            vec![("VELO_SERVER", format!("http://{server}")), ("VELO_ACCESS_TOKEN", token.bearer.clone())],
-        )
-    }
-
-    fn run_with_input(&self, arguments: &[&str], input: &str) -> Output {
-        let mut command = Command::new(velo_executable());
-        command.env_clear().env("HOME", &self.home).env("XDG_DATA_HOME", self.home.join("share"));
-        command.envs(self.environment.clone()).arg("--json").args(arguments);
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("it starts");
-        let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-        child.wait_with_output().expect("it ends")
-    }
-
-    fn json(&self, arguments: &[&str]) -> Value {
-        let output = self.run_with_input(arguments, "");
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        serde_json::from_slice(&output.stdout).expect("JSON")
-    }
-
-    /// Runs a command that must fail with this status and these words.
-    fn fails(&self, arguments: &[&str], status: i32, words: &str) {
-        let output = self.run_with_input(arguments, "");
-        let message = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.code() == Some(status) && message.contains(words),
-            "{arguments:?}: {}: {message}",
-            output.status
-        );
-    }
-}
 
 #[test]
 fn a_job_publishes_a_model_over_tls_and_sends_only_what_changed() {
@@ -154,12 +104,8 @@ fn a_put_skips_only_what_its_token_may_read() {
         [("--write team-c --read team-a", "team-c/copy", 0), ("--write team-b", "team-b/copy", 2)]
     {
         let token = Token::create(node, &format!("job {rights}"));
-        let put = Laptop::with_token(&cluster, node.http().expect("an address"), &token).json(&[
-            "put",
-            text(&model),
-            "--name",
-            name,
-        ]);
+        let put =
+            Laptop::job(&cluster, node.http(), &token.bearer).json(&["put", text(&model), "--name", name]);
         assert_eq!((&put["sent"]["files"], &put["id"]), (&json!(files), &json!(id)));
     }
 }
@@ -172,11 +118,7 @@ fn a_put_omits_the_pieces_of_the_previous_version_within_its_rights() {
     fs::create_dir(&dir).expect("a directory");
     random_file(&image, 1, (6 << 20) + 5);
     let server = &cluster.nodes[1];
-    let laptop = Laptop::with_token(
-        &cluster,
-        server.http().expect("an address"),
-        &Token::create(server, "job --write team-a"),
-    );
+    let laptop = Laptop::job(&cluster, server.http(), &Token::create(server, "job --write team-a").bearer);
     for (path, name) in [(&dir, "team-a/directory"), (&image, "team-a/file")] {
         cluster.nodes[0].ok(&["put", text(path), "--name", name]);
         velo_tests::wait_until("the name is known", || server.run(&["stat", name]).status.success());
@@ -245,7 +187,7 @@ fn transfers_resume_after_lost_connections_and_notice_damage() {
     random_file(&file, 1, BYTES);
     random_file(&other, 2, BYTES);
     let (proxy, total) = faulty_proxy(server, Fault::Cut);
-    let laptop = Laptop::with_token(&cluster, proxy, &token);
+    let laptop = Laptop::job(&cluster, Some(proxy), &token.bearer);
     for command in [&["put", text(&file), "--name", "team-a/file"][..], &["get", "team-a/file", text(&copy)]]
     {
         laptop.json(command);
@@ -255,7 +197,7 @@ fn transfers_resume_after_lost_connections_and_notice_damage() {
     assert!(same_file(&file, &copy));
 
     fs::remove_file(&copy).expect("removed");
-    let damaging = Laptop::with_token(&cluster, faulty_proxy(server, Fault::Flip).0, &token);
+    let damaging = Laptop::job(&cluster, Some(faulty_proxy(server, Fault::Flip).0), &token.bearer);
     damaging.fails(&["get", "team-a/file", text(&copy)], 5, "match");
     damaging.fails(&["put", text(&other), "--name", "team-a/file"], 5, "match");
     assert!(!copy.exists());

@@ -30,7 +30,7 @@ use velo_socket::{Client, Ingested, PutId};
 use walk::{Kind, Root, WalkEntry, points_outside};
 
 pub use remote::{RemotePut, Sent};
-pub use stdin::put_stdin;
+pub use stdin::{open_pipe, put_input, spool};
 pub use walk::Stamp;
 
 use crate::get::{is_in_place, threads};

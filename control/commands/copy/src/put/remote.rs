@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fs::File;
-use std::io::{self, Read, Seek as _};
+use std::io::{self, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -17,6 +17,7 @@ use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::job::SOURCE_TIMEOUT;
 use velo_context::progress::Progress;
+use velo_context::retry::Retry;
 use velo_files::Version;
 use velo_files::cores::{Buffers, parallel_map, parallel_map_ordered};
 use velo_files::extents::data_ranges;
@@ -29,7 +30,6 @@ use super::segments::{Previous, Segment, segments};
 use super::walk::{Kind, Root, Stamp, WalkEntry};
 use super::{Options, Summary, add_entry, batch, check_single_file, is_timestamp_bytecode};
 use crate::get::threads;
-use crate::retry::Retry;
 
 /// An uploaded pack ends after this many bytes. Each file also counts with its entry in the index.
 const PACK_BYTES: u64 = 4 << 20;
@@ -206,6 +206,8 @@ pub struct RemotePut<'a> {
     pub interrupt: &'a Interrupt,
     /// The present version of the name. The pieces that its files have at the same paths and offsets are not sent.
     pub previous: Option<ObjectId>,
+    /// The name that the content will get.
+    pub name: Option<&'a str>,
 }
 
 impl RemotePut<'_> {
@@ -251,19 +253,8 @@ impl RemotePut<'_> {
         Ok((summary, sent))
     }
 
-    /// Stores exactly `size_bytes` of standard input. They pass through a temporary file, because the id comes first.
-    pub fn put_stdin(&self, size_bytes: u64, progress: &mut Progress) -> anyhow::Result<(Summary, Sent)> {
-        let mut file = tempfile::tempfile().context("cannot create a temporary file: set TMPDIR")?;
-        let copied = io::copy(&mut io::stdin().lock(), &mut file)
-            .context("cannot copy standard input to a temporary file")?;
-        if copied != size_bytes {
-            bail!("standard input has {copied} bytes instead of {size_bytes}");
-        }
-        file.rewind()?;
-        self.put_file(file, progress)
-    }
-
-    fn put_file(&self, file: File, progress: &mut Progress) -> anyhow::Result<(Summary, Sent)> {
+    /// Stores and pins an open file.
+    pub fn put_file(&self, file: File, progress: &mut Progress) -> anyhow::Result<(Summary, Sent)> {
         progress.phase("hashing");
         progress.total(file.metadata()?.len());
         let mut outboards = Outboards::new();
@@ -290,11 +281,11 @@ impl RemotePut<'_> {
         let (mut least_lacking, sent) = ((true, u64::MAX), [AtomicU64::new(0), AtomicU64::new(0)]);
         loop {
             progress.phase("checking");
-            let (control, request) = (self.control.clone(), PutRequest { size_bytes: root.size_bytes });
-            let view = match self
-                .interrupt
-                .wait_for(move || control.send_long(routes::AdvancePut::request(id, &request)))
-            {
+            let control = self.control.clone();
+            let query = velo_api::OwnerQuery { name: self.name.map(str::to_owned) };
+            let request =
+                routes::AdvancePut::request(id, &query, &PutRequest { size_bytes: root.size_bytes });
+            let view = match self.interrupt.wait_for(move || control.send_long(request)) {
                 Ok(view) if view.is_complete() => {
                     return Ok(Sent { files: sent[0].load(Relaxed), bytes: sent[1].load(Relaxed) });
                 }

@@ -2,9 +2,9 @@
 
 use super::payload::Json;
 use crate::{
-    AccessTokenRequest, AccessTokenView, AuthorityReply, AuthorityRequest, CreatedToken, Drain,
-    LeavingOptions, LeavingView, RevokeReply, RevokeRequest, RevokedToken, SpeedTestReply, SpeedTestRequest,
-    TokenReply, TokenRequest, VoterView,
+    AccessTokenRequest, AccessTokenView, AnonymousAccess, AuthorityReply, AuthorityRequest, CreatedToken,
+    Drain, LeavingOptions, LeavingView, RevokeReply, RevokeRequest, RevokedToken, RotationRequest,
+    SpeedTestReply, SpeedTestRequest, TokenReply, TokenRequest, VoterView,
 };
 
 routes! {
@@ -18,7 +18,7 @@ routes! {
 
     /// Creates an access token. No later response has its secrets.
     ///
-    /// Errors: `limit`.
+    /// Errors: `limit`, `conflict`.
     CreateToken: POST "/v1/tokens", On(Administer), Changes, json(AccessTokenRequest) -> Json<CreatedToken>;
 
     /// Revokes the token with this id or label.
@@ -26,6 +26,16 @@ routes! {
     /// Errors: `not_found`, `ambiguous`.
     RevokeToken: DELETE "/v1/tokens/{*token}", On(Administer), Changes,
         path(token: String) -> Json<RevokedToken>;
+
+    /// Gives the token with this id or label a new secret. Only the token itself, its creators and an administrator of
+    /// all names may do so.
+    ///
+    /// Errors: `not_found`, `ambiguous`, `conflict`.
+    RotateToken: POST "/v1/tokens/{*token}", On(Observe), Changes,
+        path(token: String), json(RotationRequest) -> Json<CreatedToken>;
+
+    /// Reports which members serve callers without a token.
+    GetAnonymousAccess: GET "/v1/anonymous", All(Observe), Reads -> Json<AnonymousAccess>;
 }
 
 routes! {

@@ -47,10 +47,10 @@ routes! {
     CreateTree: POST "/v1/trees", On(Write), Uploads, query(OwnerQuery), json(TreeRequest) -> Json<TreeView>;
 
     /// Lists what an [upload](./api.md#upload-content) lacks. If that is nothing, the node has pinned the
-    /// content.
+    /// content. With `name`, it refuses at once what the limits of that name would refuse later.
     ///
-    /// Errors: `full`, `mismatch`, `unreachable`.
-    AdvancePut: POST "/v1/puts/{id}", On(Write), Uploads, path(id: String), json(PutRequest) -> Json<PutView>;
+    /// Errors: `full`, `quota`, `immutable`, `mismatch`, `unreachable`.
+    AdvancePut: POST "/v1/puts/{id}", On(Write), Uploads, path(id: String), query(OwnerQuery), json(PutRequest) -> Json<PutView>;
 
     /// Receives a pack with small files of the tree `id`.
     ///

@@ -20,7 +20,7 @@ routes! {
     /// Points a name to content. Names that begin with `repositories/` belong to Git repositories, and cannot
     /// be changed here.
     ///
-    /// Errors: `conflict`, `limit`, `unreachable`.
+    /// Errors: `conflict`, `limit`, `quota`, `immutable`, `unreachable`.
     SetRef: PUT "/v1/refs/{*name}", On(Write), Changes, path(name: String), json(RefPut) -> Json<RefView>;
 
     /// Removes a name, and returns it as it was. If it had only [uploads](../concepts/uploads.md) that could

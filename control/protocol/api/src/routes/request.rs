@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
@@ -24,8 +25,14 @@ impl Argument<usize> for usize {}
 pub struct Request<R> {
     pub(crate) target: String,
     /// The JSON body. A file name that is not UTF-8 cannot be encoded.
-    pub(crate) json: Option<serde_json::Result<Vec<u8>>>,
+    pub(crate) json: Option<Result<Vec<u8>, Arc<serde_json::Error>>>,
     route: PhantomData<fn() -> R>,
+}
+
+impl<R> Clone for Request<R> {
+    fn clone(&self) -> Self {
+        Self { target: self.target.clone(), json: self.json.clone(), route: PhantomData }
+    }
 }
 
 impl<R: Route> Request<R> {
@@ -42,7 +49,7 @@ impl<R: Route> Request<R> {
     }
 
     pub(super) fn with_json<T: Serialize>(self, body: &T) -> Self {
-        Self { json: Some(serde_json::to_vec(body)), ..self }
+        Self { json: Some(serde_json::to_vec(body).map_err(Arc::new)), ..self }
     }
 }
 

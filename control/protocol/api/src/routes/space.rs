@@ -3,8 +3,8 @@
 use super::payload::Json;
 use crate::{
     DiscardRequest, DiskUsage, IdQuery, LastFiles, LastFilesRequest, MemberUsage, Moved, OwnerQuery,
-    PruneRequest, Pruned, PurgeReply, PurgeRequest, PurgeView, Removal, RetentionRule, RetentionView,
-    SpaceReply, SpaceRequest, StoredItem, UsageQuery,
+    PrefixPut, PrefixUsage, PrefixView, PruneRequest, Pruned, PurgeReply, PurgeRequest, PurgeView, Released,
+    Removal, RetentionRule, RetentionView, SpaceReply, SpaceRequest, StoredItem, UsageQuery,
 };
 
 routes! {
@@ -26,6 +26,25 @@ routes! {
     /// Applies a rule to a name once, on this node.
     PruneVersions: POST "/v1/prune/{*name}", On(Write), Changes,
         path(name: String), json(RetentionRule) -> Json<Removal>;
+
+    /// Lists the prefixes that have [limits](../guides/quotas.md).
+    ListPrefixes: GET "/v1/prefixes", On(Observe), Reads -> Json<Vec<PrefixView>>;
+
+    /// Returns what the cluster has pinned for a prefix.
+    ///
+    /// Errors: `unavailable`.
+    GetPrefix: GET "/v1/prefixes/{*prefix}", On(Observe), Reads, path(prefix: String) -> Json<PrefixUsage>;
+
+    /// Changes the limits of a prefix. Everything but making it immutable needs the right on all names.
+    ///
+    /// Errors: `conflict` if a member runs a release without limits.
+    SetPrefix: PUT "/v1/prefixes/{*prefix}", On(Administer), Changes,
+        path(prefix: String), json(PrefixPut) -> Json<PrefixView>;
+
+    /// Releases the pins that the caller's names and tokens have on a version or an id, on all members.
+    ///
+    /// Errors: `not_found`, `in_use`, `immutable`.
+    ReleaseContent: POST "/v1/release/{id}", On(Administer), Changes, path(id: String) -> Json<Released>;
 
     /// Returns the disk usage of this node, by reason and by name.
     GetDiskUsage: GET "/v1/du", All(Observe), Reads, query(UsageQuery) -> Json<DiskUsage>;
@@ -64,16 +83,17 @@ routes! {
     /// Errors: `unreachable`.
     MoveCopy: POST "/v1/copies/{id}", All(Administer), Changes, path(id: String) -> Json<Moved>;
 
-    /// Starts to [erase](../operation/purges.md) a name or an id from all nodes.
+    /// Starts to [erase](../operation/purges.md) a name or an id from all nodes. An id and `origin` need the right on
+    /// all names.
     ///
     /// Errors: `not_found`, `conflict`, `limit`, `unreachable`.
-    StartPurge: POST "/v1/purges", All(Administer), Changes, json(PurgeRequest) -> Json<PurgeReply>;
+    StartPurge: POST "/v1/purges", On(Administer), Changes, json(PurgeRequest) -> Json<PurgeReply>;
 
     /// Lists the last 20 purges.
-    ListPurges: GET "/v1/purges", All(Observe), Reads -> Json<Vec<PurgeView>>;
+    ListPurges: GET "/v1/purges", On(Observe), Reads -> Json<Vec<PurgeView>>;
 
     /// Returns the progress of a purge.
     ///
     /// Errors: `not_found`.
-    GetPurge: GET "/v1/purges/{number}", All(Observe), Reads, path(number: u64) -> Json<PurgeView>;
+    GetPurge: GET "/v1/purges/{number}", On(Observe), Reads, path(number: u64) -> Json<PurgeView>;
 }

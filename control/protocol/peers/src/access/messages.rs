@@ -1,8 +1,11 @@
-//! The messages about tokens and authors.
+//! The messages about tokens, authors and prefixes.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Token, TokenId};
+use velo_object::ObjectId;
+use velo_object::compat::Release;
+
+use super::{Pinned, Scope, Token, TokenId};
 use crate::refs::RefName;
 use crate::signed::Signed;
 use crate::table::{Digest, Schema};
@@ -36,15 +39,48 @@ pub enum AccessRequest {
     PushAuthors(Vec<(RefName, Author)>),
     /// Queries the authors of a name. [`AccessResponse::Authors`].
     Authors(RefName),
+    /// Delivers terms of tokens. This and the following requests need [`Self::TEAMS_SINCE`].
+    PushTerms(Vec<Signed>),
+    /// Anti-entropy for terms. [`AccessResponse::Records`].
+    PullTerms(Vec<Digest>),
+    /// Delivers limits of prefixes.
+    PushLimits(Vec<Signed>),
+    /// Anti-entropy for limits. [`AccessResponse::Records`].
+    PullLimits(Vec<Digest>),
+    /// [`AccessResponse::Anonymous`].
+    Anonymous,
+    /// [`AccessResponse::Pinned`].
+    Pinned(Scope),
+    /// Releases the pins that some names and the puts of some tokens have on content. [`AccessResponse::Released`].
+    Release {
+        /// The content.
+        ids: Vec<ObjectId>,
+        /// The names.
+        names: Vec<RefName>,
+        /// The tokens.
+        tokens: Vec<TokenId>,
+    },
 }
 
 impl AccessRequest {
+    /// The first release with terms and limits.
+    pub const TEAMS_SINCE: Release = Release(0, 17);
+
+    pub(crate) fn may_be_relayed(&self) -> bool {
+        matches!(self, Self::Push(_) | Self::PushTerms(_) | Self::PushLimits(_))
+    }
+
     pub(crate) fn within_limits(&self) -> bool {
         match self {
-            Self::Push(records) => records.len() <= Token::PAGE_RECORDS,
-            Self::Pull(digests) => digests.len() <= Token::MAX_RECORDS,
+            Self::Push(records) | Self::PushTerms(records) | Self::PushLimits(records) => {
+                records.len() <= Token::PAGE_RECORDS
+            }
+            Self::Release { ids, .. } => ids.len() <= crate::retention::order::MAX_ROOTS,
+            Self::Pull(digests) | Self::PullTerms(digests) | Self::PullLimits(digests) => {
+                digests.len() <= Token::MAX_RECORDS
+            }
             Self::PushAuthors(authors) => authors.len() <= MAX_AUTHORS,
-            Self::IsRevoked(_) | Self::Authors(_) => true,
+            Self::IsRevoked(_) | Self::Authors(_) | Self::Anonymous | Self::Pinned(_) => true,
         }
     }
 }
@@ -58,4 +94,10 @@ pub enum AccessResponse {
     Revoked(bool),
     /// The authors that the callee knows.
     Authors(Vec<Author>),
+    /// The setting `http.anonymous`.
+    Anonymous(bool),
+    /// The content of the prefix.
+    Pinned(Pinned),
+    /// Whether the callee had such a pin.
+    Released(bool),
 }

@@ -3,16 +3,22 @@
 //! Every member holds the [`Token`] of each [`Secret`] in a replicated table, so it checks requests alone. A revocation
 //! outranks the token's other records, and stays until the token has expired.
 
+mod limits;
 mod messages;
 mod scope;
 mod secret;
+mod terms;
+mod trust;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use self::limits::{FileKey, Limits, Pinned, PinnedRoot};
 pub use self::messages::{AccessRequest, AccessResponse, Author, MAX_AUTHORS};
 pub use self::scope::{Scope, ScopeError};
-pub use self::secret::{Secret, TokenId, Verifier};
+pub use self::secret::{Secret, TokenId, Verifier, find_jwt};
+pub use self::terms::{Previous, Terms};
+pub use self::trust::{Condition, Trust};
 use crate::refs::is_internal;
 use crate::table::{Record, Schema, Table};
 
@@ -22,6 +28,8 @@ const MAX_GRANTS: usize = 32;
 const MAX_LABEL_BYTES: usize = 64;
 /// Maximum length of a chain of tokens that have created each other.
 const MAX_ANCESTORS: usize = 4;
+/// The longest time before its end at which a token is due for rotation.
+const MAX_WARNING_MS: u64 = 14 * 24 * 3_600_000;
 
 /// A right on a [`Scope`]. Each includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
@@ -33,7 +41,7 @@ pub enum Right {
     Read,
     /// Upload content, and change names and their policies.
     Write,
-    /// Create and revoke tokens. On all names, also everything else.
+    /// Create and revoke tokens, and remove content. On all names, also everything else.
     Administer,
 }
 
@@ -69,7 +77,7 @@ pub struct Token {
     pub creator: String,
     /// The token that created it, and the creators of that one. Their revocation ends this token too.
     pub ancestors: Vec<TokenId>,
-    /// The time of its creation.
+    /// The time of its creation, or of its last rotation.
     pub created_ms: u64,
     /// The end of its validity.
     pub expires_ms: u64,
@@ -100,6 +108,16 @@ impl Token {
             false => Validity::Valid,
             true => Validity::Expired,
         }
+    }
+
+    /// Returns whether the token is in the last fifth of its life, and ends within two weeks.
+    pub fn is_expiring(&self, now_ms: u64) -> bool {
+        self.expires_ms.saturating_sub(now_ms) < MAX_WARNING_MS.min(self.lifetime_ms() / 5)
+    }
+
+    /// Returns the time for which its secret was issued.
+    pub fn lifetime_ms(&self) -> u64 {
+        self.expires_ms.saturating_sub(self.created_ms)
     }
 
     /// Returns the scopes on which the token has a right.

@@ -21,7 +21,7 @@ pub struct ScopeError {
 
 /// `*` for all names, or a prefix of names or URLs. A prefix consists of whole parts: `team-a` covers `team-a/model` and
 /// `team-a:v1`, but not `team-ab`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Scope(String);
 
@@ -39,6 +39,11 @@ impl Scope {
     /// Returns whether this is the scope of all names.
     pub fn is_all(&self) -> bool {
         self.0 == "*"
+    }
+
+    /// Returns whether this is a prefix of URLs.
+    pub fn is_url(&self) -> bool {
+        self.0.contains("://")
     }
 
     /// Returns the text that all covered subjects begin with.
@@ -60,7 +65,7 @@ impl Scope {
     /// Returns whether a name or a URL is within the scope.
     pub fn covers(&self, subject: &str) -> bool {
         let Some(rest) = subject.strip_prefix(self.prefix()) else { return false };
-        let is_outside = match self.0.contains("://") {
+        let is_outside = match self.is_url() {
             true => may_escape(rest),
             // The path of an S3 key can contain `://`, but its first part does not end there.
             false => {

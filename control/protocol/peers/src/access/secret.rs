@@ -50,6 +50,12 @@ impl Secret {
         Self(bytes)
     }
 
+    /// Returns a secret for an existing token.
+    pub fn with_id(mut self, id: TokenId) -> Self {
+        self.0[..8].copy_from_slice(&id.0);
+        self
+    }
+
     /// Finds the first token in a text, such as a header.
     pub fn find(text: &str) -> Option<Self> {
         text.match_indices(PREFIX).find_map(|(start, _)| {
@@ -96,6 +102,12 @@ impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Secret({})", self.id())
     }
+}
+
+/// Finds the first JSON Web Token in a text, such as a header.
+pub fn find_jwt(text: &str) -> Option<&str> {
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c));
+    words.find(|word| word.starts_with("ey") && word.split('.').count() == 3)
 }
 
 /// The values with which a member checks a caller.

@@ -126,7 +126,7 @@ pub struct Order {
     pub policies: BTreeMap<ObjectId, u64>,
     /// The versions of the name that other names keep.
     pub spared: BTreeSet<ObjectId>,
-    /// The roots that are known only as ancestors in a chain. Any other owner keeps them.
+    /// The roots that are known only as ancestors in a chain, or that a team purges. Any other owner keeps them.
     pub inferred: BTreeSet<ObjectId>,
     /// The members that may have acknowledged names without a quorum. Nothing is erased until they respond.
     pub awaited: Vec<NodeId>,

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use velo_object::NodeId;
-use velo_peers::access::{AccessRequest, AccessResponse, Token, TokenId, Validity};
+use velo_peers::access::{
+    AccessRequest, AccessResponse, Limits, Previous, Right, Terms, Token, TokenId, Validity,
+};
 use velo_peers::membership::{PeerState, rank_for};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_runtime::{boxed, now_ms};
@@ -20,11 +22,14 @@ const CATCH_UP_PEERS: usize = 3;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which an expired token stays in listings.
 const KEPT_AFTER_EXPIRY_MS: u64 = 7 * 24 * 3600 * 1000;
+/// The operator is not warned of tokens with a shorter life, which are meant to end.
+const MIN_WATCHED_LIFETIME_MS: u64 = 2 * 24 * 3600 * 1000;
 
 /// The access tokens.
 pub struct Tokens {
     cluster: Arc<Cluster>,
     pub(crate) table: ReplicatedTable<Token>,
+    pub(crate) terms: ReplicatedTable<Terms>,
     /// Whether this node may have missed a revocation while it was stopped.
     is_stale: watch::Sender<bool>,
 }
@@ -32,7 +37,8 @@ pub struct Tokens {
 impl Tokens {
     pub(super) async fn open(cluster: Arc<Cluster>) -> Result<Self, VelodError> {
         let table = ReplicatedTable::open(Arc::clone(&cluster)).await?;
-        Ok(Self { cluster, table, is_stale: watch::Sender::new(false) })
+        let terms = ReplicatedTable::open(Arc::clone(&cluster)).await?;
+        Ok(Self { cluster, table, terms, is_stale: watch::Sender::new(false) })
     }
 
     /// Makes [`Self::find`] wait for [`Self::catch_up`].
@@ -40,22 +46,53 @@ impl Tokens {
         self.is_stale.send_replace(true);
     }
 
-    /// Fetches the tokens of a few members. The partner of the first synchronisation may have been away too.
+    /// Fetches the tokens and limits of a few members. The partner of the first synchronisation may have been away too.
     #[boxed]
-    pub async fn catch_up(&self) {
+    pub async fn catch_up(&self, limits: &ReplicatedTable<Limits>) {
         let mut members =
             Vec::from_iter(self.cluster.downloading_members().into_iter().map(|(node, _)| node));
         rank_for(self.cluster.node, &mut members);
-        let repairs = members.into_iter().take(CATCH_UP_PEERS).map(|node| self.table.repair(node));
+        let repairs = members
+            .into_iter()
+            .take(CATCH_UP_PEERS)
+            .flat_map(|node| [self.table.repair(node), self.terms.repair(node), limits.repair(node)]);
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, join_all(repairs)).await;
         self.is_stale.send_replace(false);
     }
 
     /// Looks up the token of a request.
     pub async fn find(&self, id: TokenId) -> Option<(Token, Validity)> {
-        let _ = self.is_stale.subscribe().wait_for(|is_stale| !is_stale).await;
+        self.wait_until_current().await;
         let table = self.table.lock();
         table.get(&id).map(|token| (token.clone(), token.validity(&table, now_ms())))
+    }
+
+    pub(super) async fn wait_until_current(&self) {
+        let _ = self.is_stale.subscribe().wait_for(|is_stale| !is_stale).await;
+    }
+
+    /// Returns the further properties of a token.
+    pub fn terms(&self, id: TokenId) -> Terms {
+        self.terms.lock().get(&id).cloned().unwrap_or_default()
+    }
+
+    /// Returns the token that stands for a token's team: its first creator that does not administer all names.
+    pub fn team(&self, id: TokenId, token: &Token) -> TokenId {
+        let table = self.table.lock();
+        let is_lead = |id: &TokenId| table.get(id).is_some_and(|token| !token.allows_all(Right::Administer));
+        token.ancestors.iter().copied().find(is_lead).unwrap_or(id)
+    }
+
+    /// Returns the labels of the long-lived tokens that are due for rotation.
+    pub fn expiring(&self) -> Vec<String> {
+        let table = self.table.lock();
+        let now_ms = now_ms();
+        let is_due = |token: &&Token| {
+            token.is_expiring(now_ms)
+                && token.lifetime_ms() >= MIN_WATCHED_LIFETIME_MS
+                && token.validity(&table, now_ms) == Validity::Valid
+        };
+        table.iter().map(|(_, token, _)| token).filter(is_due).map(|token| token.label.clone()).collect()
     }
 
     /// Returns whether a token still works.
@@ -77,7 +114,18 @@ impl Tokens {
 
     /// Stores a new token, and sends it to all members.
     #[boxed]
-    pub async fn create(&self, id: TokenId, token: Token) -> Result<(), TableError> {
+    pub async fn create(&self, id: TokenId, token: Token, terms: Terms) -> Result<(), TableError> {
+        if !terms.shares.is_empty() || terms.trust.is_some() {
+            self.terms.set(id, Some(terms)).await?;
+        }
+        self.table.set(id, Some(token)).await
+    }
+
+    /// Replaces the secret of a token. A revocation outranks the new record.
+    #[boxed]
+    pub async fn rotate(&self, id: TokenId, token: Token, previous: Previous) -> Result<(), TableError> {
+        // The old secret must not fail in between.
+        self.terms.set(id, Some(Terms { previous: Some(previous), ..self.terms(id) })).await?;
         self.table.set(id, Some(token)).await
     }
 
@@ -107,6 +155,9 @@ impl Tokens {
             self.table.lock().iter().filter(|(_, token, _)| is_old(token)).map(|(id, ..)| *id),
         );
         for id in old {
+            if self.terms.lock().get(&id).is_some() && self.terms.set(id, None).await.is_err() {
+                continue;
+            }
             // Another member may have been faster. After a failure, the next pass tries again.
             if self.table.lock().get(&id).is_some() {
                 let _ = self.table.set(id, None).await;

@@ -178,6 +178,10 @@ pub struct Metrics {
     pub names_under_replicated: IntGauge,
     /// Followed names whose current version this node lacks.
     pub rollouts_behind: IntGauge,
+    /// Access tokens that are due for rotation.
+    pub tokens_expiring: IntGauge,
+    /// Requests that got the status 429 because the node was overloaded.
+    pub http_throttled: IntCounter,
     /// Peers that are much slower than others under load.
     pub slow_sources: IntGauge,
     /// Whether velod is reachable.
@@ -397,6 +401,11 @@ impl Metrics {
                 "Names of the cluster with fewer copies than their policy requires",
             ),
             rollouts_behind: gauge("rollouts_behind", "Followed names whose current version this node lacks"),
+            tokens_expiring: gauge("tokens_expiring", "Access tokens that are due for rotation"),
+            http_throttled: counter(
+                "http_throttled_total",
+                "HTTP requests that were told to come back later",
+            ),
             slow_sources: gauge("slow_sources", "Peers that are much slower than others under load"),
             velod_up: gauge("velod_up", "Whether velod answers"),
             authority_holders: gauge(

@@ -79,7 +79,7 @@ impl History {
     }
 
     /// Returns all names that have a record, including removed ones.
-    pub(super) fn names(&self) -> Vec<RefName> {
+    pub fn names(&self) -> Vec<RefName> {
         self.refs.lock().all().map(|state| state.name().clone()).collect()
     }
 

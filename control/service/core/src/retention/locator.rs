@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, Tree};
+use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, SizedBlob, Tree};
 use velo_peers::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_peers::retention::{MAX_LISTED_FILES, RetentionRequest, RetentionResponse};
 use velo_runtime::boxed;
@@ -41,6 +41,15 @@ pub(super) struct Parts {
 
 pub(super) fn as_blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
+}
+
+/// Returns the table and the files of a tree, with their sizes.
+pub fn files_of(table: BlobId, tree: &Tree<impl AsRef<[u8]>>) -> Vec<SizedBlob> {
+    let files = tree.iter().filter(|entry| entry.has_content()).map(|entry| (entry.blob, entry.size_bytes));
+    files
+        .chain([(table, tree.as_bytes().len() as u64)])
+        .map(|(blob, size_bytes)| SizedBlob { blob, size_bytes })
+        .collect()
 }
 
 /// The search for one id.
@@ -160,6 +169,19 @@ impl Locator {
             files: tree.packs().chain(tree.blobs()).map(|part| part.blob).collect(),
             packed: packed.map(|entry| entry.blob).collect(),
         })
+    }
+
+    /// Returns the files of some content, as far as this node knows their sizes.
+    pub(crate) async fn local_files(&self, id: ObjectId) -> Result<Vec<SizedBlob>, VelodError> {
+        if id.kind == ObjectKind::Blob {
+            let size_bytes = self.replication.supplied_bytes(id).await?;
+            return Ok(Vec::from_iter(size_bytes.map(|size_bytes| SizedBlob { blob: id.blob, size_bytes })));
+        }
+        let table = origin::read(&self.peers.velod, id.blob, MAX_TABLE_BYTES).await.ok();
+        Ok(table
+            .and_then(|table| Tree::parse(table).ok())
+            .map(|tree| files_of(id.blob, &tree))
+            .unwrap_or_default())
     }
 
     /// Returns whether this is a tree of which this node has at least one complete file.

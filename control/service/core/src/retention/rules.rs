@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use velo_object::ObjectId;
+use velo_object::{Failure, ObjectId};
 use velo_peers::messages::MAX_IDS;
 use velo_peers::refs::{DELTAS, RefName, is_internal};
 use velo_peers::retention::Rule;
@@ -154,6 +154,45 @@ impl Rules {
         let rule_of = |other: &RefName| if other == name { Some(rule) } else { self.history.rule(other) };
         let expired = self.without_used(self.expired(candidates, rule_of)).await?;
         self.pass_to_heirs(expired, &roots, rule_of).await
+    }
+
+    /// Releases the pins that names and puts have on some content. Each name that points to it, and each other name that
+    /// keeps it, inherits a pin. Returns whether there was one.
+    pub(crate) async fn release(
+        &self,
+        ids: &[ObjectId],
+        names: &[RefName],
+        puts: &[Owner],
+    ) -> Result<bool, Failure> {
+        let owners: HashSet<Owner> = names.iter().map(version_of).chain(puts.iter().cloned()).collect();
+        let mut roots = self.velod.owners_of(ids).await?;
+        roots.retain(|root| root.owners().any(|owner| owners.contains(owner)));
+        if roots.is_empty() {
+            return Ok(false);
+        }
+        self.confirm().await.map_err(Failure::unavailable)?;
+        let users = self.history.versions_among(&ids.iter().copied().collect(), None);
+        for root in &roots {
+            let keeps = |name: &RefName| {
+                let rule = if names.contains(name) {
+                    Some(Rule { versions: 1, age_ms: 0 })
+                } else {
+                    self.history.rule(name)
+                };
+                rule.is_none_or(|rule| self.history.retained_by(name, rule).contains(&root.id))
+            };
+            let keepers = users.iter().filter(|(name, value)| {
+                value.id == Some(root.id) && !is_internal(name.as_str()) && keeps(name)
+            });
+            let heirs: HashSet<Owner> = keepers.map(|(name, _)| version_of(name)).collect();
+            for claim in &root.claims {
+                if owners.contains(&claim.owner) && !heirs.contains(&claim.owner) {
+                    let new = heirs.iter().filter(|heir| !root.has(heir)).cloned().collect();
+                    self.velod.pass_claim(root.id, claim.clone(), new).await?;
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the roots among the versions of these names.

@@ -29,6 +29,7 @@ pub(super) fn summarise(inventory: &Inventory, paths: &Paths, with_items: bool) 
         unknown_owner_bytes: inventory.bytes_of(unknown.flat_map(|item| &item.files).collect::<HashSet<_>>()),
         reasons: inventory.bytes_by_reason(),
         other_bytes: disk_bytes(folders),
+        incoming_bytes: 0,
         names: by_name(inventory),
         items: if with_items { inventory.views(|_| true) } else { Vec::new() },
     }
@@ -71,7 +72,7 @@ fn by_name(inventory: &Inventory) -> Vec<NameUsage> {
 }
 
 /// Returns the allocated bytes below these paths. Unreadable ones count as empty.
-fn disk_bytes(mut pending: Vec<PathBuf>) -> u64 {
+pub fn disk_bytes(mut pending: Vec<PathBuf>) -> u64 {
     let mut bytes = 0;
     while let Some(path) = pending.pop() {
         let Ok(metadata) = path.symlink_metadata() else { continue };

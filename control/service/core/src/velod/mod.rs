@@ -332,11 +332,17 @@ impl Velod {
     /// Stores a blob from memory.
     #[boxed]
     pub async fn ingest_bytes(&self, blob: BlobId, content: Vec<u8>) -> Result<Ingested, VelodError> {
-        let file = velo_runtime::spawn_blocking(move || {
+        // Copying less takes no longer than waking a thread.
+        let is_small = content.len() <= 128 << 10;
+        let copy = move || {
             let mut file = velo_socket::memory_file("velo-copy", &content)?;
             std::io::Seek::rewind(&mut file).map(|()| file)
-        });
-        let file = file.await.map_err(std::io::Error::other).and_then(|file| file);
+        };
+        let file = if is_small {
+            copy()
+        } else {
+            velo_runtime::task::joined(velo_runtime::spawn_blocking(copy)).await
+        };
         let file = file
             .map_err(|error| VelodError::Down(format!("cannot create a memory file for {blob}: {error}")))?;
         self.ingest(blob, file.into()).await

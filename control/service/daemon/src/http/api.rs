@@ -82,6 +82,7 @@ async fn render_metrics(services: &Services, reader: Audience) -> Response {
     services.metrics.replication_deficit.set(services.placer.deficit());
     let behind = services.rollouts.goals().iter().filter(|goal| !goal.is_reached).count();
     services.metrics.rollouts_behind.set(i64::try_from(behind).unwrap_or(i64::MAX));
+    services.metrics.tokens_expiring.set(services.access.tokens.expiring().len() as i64);
     let shortage = services.retention.census.shortage();
     services.metrics.names_without_copy.set(shortage.without_copy.count.cast_signed());
     services.metrics.names_under_replicated.set(shortage.too_few.count.cast_signed());
@@ -318,12 +319,28 @@ pub(super) async fn put_ref(
     let name = parse_writable_name(&app, &text)?;
     app.entitlements.require(&app.caller, id, Right::Read).await?;
     app.caller.add_detail(id);
+    let mutable = app.caller.require_mutable(&name);
+    let current = app.services.names.refs().live(&name).cloned();
+    if let Some(state) = current.filter(|_| mutable.is_err()) {
+        // A job that runs again must succeed.
+        if state.current.id() != Some(id)
+            || request.expect.is_some_and(|version| version != state.current.value().version)
+        {
+            mutable?;
+        }
+        let put = crate::entitlements::put_owner(&app.caller);
+        app.services.retention.collector.rules.handle_written(&name, id, &put).await;
+        return ref_view(&app.services, &state, true).map(Json).ok_or_else(|| no_such_name(&text));
+    }
+    let _charge = app.puts.charge_version(&name, id).await?;
     let unreachable = |error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error);
     let _admission = app.services.retention.purges.admit(&name, id).await.map_err(refusal)?;
     // The copies come first, so that the loss of this node cannot leave the name without content.
     let quorum = app.services.placer.prepare_write(&name, id).await.map_err(unreachable)?;
     app.services.leaving.before_naming(&name, id).await.map_err(super::leaving::not_handed_over)?;
-    let change = Change { name: name.clone(), id: Some(id), expect: request.expect };
+    // The voters decide which of several writers creates an immutable name.
+    let change =
+        Change { name: name.clone(), id: Some(id), expect: mutable.map_or(Some(0), |()| request.expect) };
     let entry = app.services.uploads.change_name(change).await?.ok_or_else(|| no_such_name(&text))?;
     record_change(&app, &entry);
     let put = crate::entitlements::put_owner(&app.caller);
@@ -345,6 +362,7 @@ pub(super) async fn delete_ref(
     Input { path: text, query, .. }: Input<routes::RemoveRef>,
 ) -> JsonResult<RefView> {
     let change = Change { name: parse_writable_name(&app, &text)?, id: None, expect: query.expect };
+    app.caller.require_mutable(&change.name)?;
     let Some(entry) = app.services.uploads.change_name(change).await? else {
         let cluster = &app.services.cluster;
         return Ok(Json(RefView {

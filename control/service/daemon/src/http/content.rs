@@ -1,6 +1,7 @@
 //! Handlers for blobs, trees and the files in trees.
 
 use axum::Json;
+use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 use velo_api::{ReadView, Right, TreeEntryView, TreeFile, TreeView, routes};
 use velo_http_server::content::{Content, content_response, escape_path, needed_range, unescape_path};
@@ -25,25 +26,49 @@ async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<Objec
     Ok(id)
 }
 
+async fn resolve_blob(app: &App, text: &str, headers: &HeaderMap) -> Result<ObjectId, ApiError> {
+    if headers.contains_key(velo_api::NODE_HEADER)
+        && let Ok(id) = text.parse()
+        && !app.entitlements.allows(&app.caller, id, Right::Read).await?
+        && super::affinity::may_read_there(app, headers, id).await?
+    {
+        app.entitlements.remember(&app.caller, id, Right::Read);
+    }
+    resolve_object(app, text, ObjectKind::Blob).await
+}
+
+/// Lets caches keep the response to a complete id, whose content never changes.
+fn with_lifetime(reference: &str, id: ObjectId, mut response: Response) -> Response {
+    if reference == id.to_string() || reference == id.blob.to_hex() {
+        let immutable = HeaderValue::from_static("private, max-age=31536000, immutable");
+        response.headers_mut().insert(header::CACHE_CONTROL, immutable);
+    }
+    response
+}
+
 pub(super) async fn blob(
     app: App,
     Input { method, headers, path: text, .. }: Input<routes::ReadBlob>,
 ) -> Result<Response, ApiError> {
-    let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
+    let id = resolve_blob(&app, &text, &headers).await?;
     let opened = app.content.open_range(id, None, needed_range(&method, &headers, None)).await?;
-    Ok(content_response(&method, &headers, Content::Stored(opened)))
+    Ok(with_lifetime(&text, id, content_response(&method, &headers, Content::Stored(opened))))
 }
 
 pub(super) async fn outboard(
     app: App,
     Input { method, headers, path: text, .. }: Input<routes::ReadOutboard>,
 ) -> Result<Response, ApiError> {
-    let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
+    let id = resolve_blob(&app, &text, &headers).await?;
     let opened = app.content.open_range(id, None, 0..1).await?;
     // The client's ranges would otherwise fetch the pieces that the deltas save.
     opened.wait_for_build().await;
     let outboard = app.services.velod.outboard(id.blob).await?.unwrap_or_default();
-    Ok(content_response(&method, &headers, Content::Packed(BlobId::of(&outboard), outboard.into())))
+    Ok(with_lifetime(
+        &text,
+        id,
+        content_response(&method, &headers, Content::Packed(BlobId::of(&outboard), outboard.into())),
+    ))
 }
 
 pub(super) async fn plan_read(
@@ -67,8 +92,9 @@ pub(super) async fn create_tree(
     app: App,
     Input { query, body: request, .. }: Input<routes::CreateTree>,
 ) -> Result<Json<TreeView>, ApiError> {
-    let owner = match &query.name {
-        Some(name) => velo_socket::Owner::Version(super::api::parse_name(&app, name)?.into()),
+    let name = query.name.map(|name| super::api::parse_name(&app, &name)).transpose()?;
+    let owner = match &name {
+        Some(name) => velo_socket::Owner::Version(name.to_string()),
         None => crate::entitlements::put_owner(&app.caller),
     };
     let mut builder = TreeBuilder::new();
@@ -86,6 +112,9 @@ pub(super) async fn create_tree(
     }
     let tree = builder.finish(&[]).map_err(ApiError::invalid)?;
     let id = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
+    let _charge =
+        crate::puts::charge(&app.caller, name.as_ref(), velo_core::retention::files_of(id.blob, &tree))
+            .await?;
     app.services.velod.ingest_bytes(id.blob, tree.as_bytes().to_vec()).await?;
     app.services.velod.add_owner(id, owner).await?;
     app.entitlements.record_upload(&app.caller, id).await?;
@@ -108,5 +137,5 @@ pub(super) async fn tree_path(
 ) -> Result<Response, ApiError> {
     let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
     let content = app.content.open_path(id, &unescape_path(&path), (&method, &headers)).await?;
-    Ok(content_response(&method, &headers, content))
+    Ok(with_lifetime(&text, id, content_response(&method, &headers, content)))
 }

@@ -7,6 +7,7 @@
 //!
 //! `docs/development.md` explains how to add a route.
 
+mod affinity;
 mod api;
 mod backup;
 mod catalog;
@@ -17,6 +18,7 @@ mod handler;
 mod imports;
 mod leaving;
 mod page;
+mod prefixes;
 mod purges;
 mod puts;
 mod replication;
@@ -39,7 +41,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::sync::Semaphore;
 use velo_http_server::caller::{Port, identify};
-use velo_http_server::{ApiError, Caller, ContentReader, HostNames, error, guard};
+use velo_http_server::fair::Pool;
+use velo_http_server::{ApiError, Caller, ContentReader, HostNames, TunnelEntry, TunnelExit, error, guard};
 use velo_peers::access::Right;
 use velo_upstream::reads::Reads;
 
@@ -49,9 +52,8 @@ use crate::puts::Puts;
 use crate::services::Services;
 
 /// Maximum number of open event streams.
-const MAX_STREAMS: usize = 64;
-/// Maximum number of concurrent API requests.
-const MAX_REQUESTS: usize = 1024;
+const MAX_STREAMS: u64 = 64;
+
 /// Maximum number of concurrent requests on the metrics port.
 const MAX_METRICS_REQUESTS: usize = 16;
 
@@ -59,12 +61,12 @@ const MAX_METRICS_REQUESTS: usize = 16;
 struct Shared {
     services: Arc<Services>,
     token: String,
-    streams: Arc<Semaphore>,
+    streams: Arc<Pool>,
     content: Arc<ContentReader>,
     reads: Arc<Reads>,
     entitlements: Arc<Entitlements>,
     puts: Arc<Puts>,
-    requests: Arc<Semaphore>,
+    tunnel: Arc<TunnelEntry>,
     names: HostNames,
     addresses: Addresses,
 }
@@ -119,8 +121,8 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         ),
         services: Arc::clone(&services),
         token: token.into(),
-        streams: Arc::new(Semaphore::new(MAX_STREAMS)),
-        requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+        streams: Arc::default(),
+        tunnel: TunnelEntry::new(services.cluster.peers()),
         content,
         entitlements,
         names,
@@ -131,11 +133,16 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .method_not_allowed_fallback(api::wrong_method)
         .layer(axum::middleware::from_fn_with_state(state.clone(), authenticate))
         .with_state(state);
-    identify(
-        router,
-        &services,
-        Port { name: "api", public_paths: &PUBLIC_PATHS, format_error: IntoResponse::into_response },
-    )
+    let port = Port {
+        name: "api",
+        public_paths: &PUBLIC_PATHS,
+        admits_callers: true,
+        format_error: IntoResponse::into_response,
+    };
+    let router = identify(router, &services.gate, port);
+    let exit = TunnelExit::new(router.clone());
+    services.tunnel.get_or_init(|| Arc::downgrade(&exit));
+    router.layer(axum::Extension(exit))
 }
 
 /// Middleware that requires a token, except for health checks and the files of the live page.
@@ -158,7 +165,7 @@ async fn authenticate(
     if token.is_some() && !is_public {
         caller.used_key("run/token");
     }
-    guard::limit_concurrency(State(Arc::clone(&app.requests)), request, next).await
+    next.run(request).await
 }
 
 /// Returns the routes for `http.metrics`, which need no token.
@@ -174,7 +181,11 @@ pub(crate) fn metrics_router(services: Arc<Services>, names: HostNames) -> Route
         .with_state(services);
     let (public_paths, format_error) = (&["/metrics", "/healthz", "/readyz"], IntoResponse::into_response);
     let router = guard::open_port(router, &metrics.metrics, names, format_error);
-    identify(router, &metrics, Port { name: "metrics", public_paths, format_error })
+    identify(
+        router,
+        &metrics.gate,
+        Port { name: "metrics", public_paths, admits_callers: true, format_error },
+    )
 }
 
 /// Logs a warning if other machines can reach the unencrypted API.

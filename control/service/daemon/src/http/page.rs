@@ -12,8 +12,9 @@ use axum::http::header::{self, HeaderName};
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use velo_api::{LiveSnapshot, MemberSummary, Overview, routes};
+use velo_http_server::fair::Lease;
 
 use super::handler::Input;
 use super::transfers::acquire_stream_permit;
@@ -66,7 +67,7 @@ struct Subscriber {
     samples: watch::Receiver<Arc<LiveSnapshot>>,
     members: Vec<MemberSummary>,
     pending_events: VecDeque<Event>,
-    _permit: OwnedSemaphorePermit,
+    _permit: Lease,
 }
 
 impl Subscriber {

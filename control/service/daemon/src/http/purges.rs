@@ -1,18 +1,68 @@
 //! Handlers for `/v1/purges`: the erasure of content from all nodes.
 
 use axum::Json;
-use velo_api::{PurgeReply, PurgeRequest, PurgeView, routes};
+use velo_api::{PurgeReply, PurgeRequest, PurgeView, Right, routes};
 use velo_core::audit::Kind;
-use velo_core::retention::{PurgeError, PurgePlan, PurgeSubject};
+use velo_core::retention::{PurgeError, PurgePlan, PurgeSubject, Team};
 use velo_object::{Failure, FailureCode};
 use velo_peers::refs::{RefName, is_internal};
 
 use super::api::{refusal, resolve_reference};
 use super::backup::failed;
 use super::handler::{Input, JsonResult};
+use super::prefixes::team_tokens;
 use super::{ApiError, App};
 
-async fn plan(app: &App, request: &PurgeRequest) -> Result<PurgePlan, ApiError> {
+/// Returns the name in `NAME` or `NAME@VERSION`.
+fn name_in(what: &str) -> Option<RefName> {
+    what.split('@').next()?.parse().ok()
+}
+
+/// Checks the caller's right. Returns its team, unless it administers all names.
+fn authorize(app: &App, request: &PurgeRequest) -> Result<Option<Team>, ApiError> {
+    let Some(lead) = app.caller.token().filter(|_| !app.caller.may_all(Right::Administer)) else {
+        return Ok(None);
+    };
+    let name = name_in(&request.what).filter(|_| !request.origin);
+    let name = name.ok_or_else(|| {
+        app.caller.refuse("purge anything but a name or NAME@VERSION, or purge in the origin")
+    })?;
+    app.require(name.as_str())?;
+    app.services.access.require_current_members().map_err(refusal)?;
+    Ok(Some(Team { lead: lead.clone(), tokens: team_tokens(app) }))
+}
+
+/// Removes what would tell a team whether others have the same files.
+fn restrict(app: &App, mut view: PurgeView) -> PurgeView {
+    view.restricted = !app.caller.may_all(Right::Observe);
+    for node in view.nodes.iter_mut().filter(|_| view.restricted) {
+        node.bytes = 0;
+        node.kept_files = 0;
+        node.kept_for.clear();
+        node.user_files.clear();
+        node.obstacle = None;
+    }
+    view
+}
+
+/// Returns the purges that the caller may see.
+async fn visible(app: &App, only: Option<u64>) -> Vec<PurgeView> {
+    let is_selected = |number, what: &str| {
+        only.is_none_or(|only| only == number)
+            && (app.caller.may_all(Right::Observe)
+                || name_in(what).is_some_and(|name| app.shows(name.as_str())))
+    };
+    app.services
+        .retention
+        .purges
+        .status(&is_selected)
+        .await
+        .into_iter()
+        .map(|view| restrict(app, view))
+        .collect()
+}
+
+async fn plan(app: &App, request: &PurgeRequest, team: Option<&Team>) -> Result<PurgePlan, ApiError> {
     let PurgeRequest { what, dry_run, .. } = request;
     let purges = &app.services.retention.purges;
     if what.contains("://") || what.ends_with(['*', '/']) {
@@ -30,20 +80,25 @@ async fn plan(app: &App, request: &PurgeRequest) -> Result<PurgePlan, ApiError> 
     if let Some(name) = name {
         // Objects that cannot be published are erased too.
         let _ = app.services.uploads.publish(&name).await;
-        match purges.plan(what, PurgeSubject::Name(name), *dry_run).await {
+        match purges.plan(what, PurgeSubject::Name(name), team, *dry_run).await {
             // It may be the start of an id.
-            Err(Failure { code: FailureCode::NotFound, .. }) => {}
+            Err(Failure { code: FailureCode::NotFound, .. }) if team.is_none() => {}
             result => return result.map_err(refusal),
         }
     }
     let subject = match numbered_version(app, what).await? {
         Some(subject) => subject,
+        None if team.is_some() => {
+            return Err(ApiError::not_found(format!(
+                "there is no version `{what}`: `velo ref log` lists them"
+            )));
+        }
         None => PurgeSubject::Content(
             resolve_reference(app, what).await?.id.parse().map_err(ApiError::invalid)?,
             None,
         ),
     };
-    purges.plan(what, subject, *dry_run).await.map_err(refusal)
+    purges.plan(what, subject, team, *dry_run).await.map_err(refusal)
 }
 
 /// Resolves `NAME@VERSION` even if it was purged, so that an unconfirmed purge can be repeated.
@@ -57,7 +112,21 @@ async fn numbered_version(app: &App, what: &str) -> Result<Option<PurgeSubject>,
 
 async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
     let purges = &app.services.retention.purges;
-    let mut plan = plan(app, &request).await?;
+    let team = authorize(app, &request)?;
+    name_in(&request.what).iter().try_for_each(|name| app.caller.require_mutable(name))?;
+    let mut plan = plan(app, &request, team.as_ref()).await?;
+    let versions = Vec::from_iter(&plan.ids | &plan.foreign);
+    let own_names = Vec::from_iter(name_in(&request.what));
+    if !request.dry_run {
+        app.caller.add_detail(Vec::from_iter(plan.ids.iter().map(ToString::to_string)).join(", "));
+    }
+    let team = team.filter(|_| !request.dry_run);
+    let prefixes = &app.services.access.prefixes;
+    if let Some(team) = &team {
+        // The order spares every pin without a name.
+        prefixes.release(versions.clone(), Vec::new(), team.tokens.clone()).await.map_err(refusal)?;
+    }
+    let foreign = Vec::from_iter(plan.foreign.iter().copied());
     if request.wait_for_absent {
         plan.wait_for_absent();
     }
@@ -72,16 +141,19 @@ async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
     }
     let mut reply = PurgeReply {
         origin,
-        ids: plan.ids.iter().map(ToString::to_string).collect(),
+        ids: versions.iter().map(ToString::to_string).collect(),
         removed_name: is_name.then_some(request.what),
         spared_for: plan.spared_for.iter().map(ToString::to_string).collect(),
         equal_versions: plan.equal_versions.iter().cloned().collect(),
         in_origin: plan.in_origin,
         purge: match request.dry_run {
-            true => purges.preview(&plan).await,
+            true => restrict(app, purges.preview(&plan).await),
             false => view(app, purges.start(plan).await.map_err(start_error)?).await?,
         },
     };
+    if team.is_some() {
+        prefixes.release(foreign, own_names, Vec::new()).await.map_err(refusal)?;
+    }
     match &name {
         _ if request.dry_run => {}
         _ if request.origin => {
@@ -108,7 +180,7 @@ fn start_error(error: PurgeError) -> ApiError {
 }
 
 async fn view(app: &App, number: u64) -> Result<PurgeView, ApiError> {
-    let view = app.services.retention.purges.status(Some(number)).await.pop();
+    let view = visible(app, Some(number)).await.pop();
     view.ok_or_else(|| {
         ApiError::not_found(format!("there is no purge {number}: `velo purge --status` lists them"))
     })
@@ -126,7 +198,7 @@ pub(super) async fn start(
 }
 
 pub(super) async fn list(app: App, _: Input<routes::ListPurges>) -> Json<Vec<PurgeView>> {
-    Json(app.services.retention.purges.status(None).await)
+    Json(visible(&app, None).await)
 }
 
 pub(super) async fn status(

@@ -20,10 +20,17 @@ fn parse_id(text: &str) -> Result<ObjectId, ApiError> {
 
 pub(super) async fn advance(
     app: App,
-    Input { path, body: request, .. }: Input<routes::AdvancePut>,
+    Input { path, query, body: request, .. }: Input<routes::AdvancePut>,
 ) -> JsonResult<PutView> {
     refuse_drained(&app)?;
-    let view = app.puts.advance(&app.caller, parse_id(&path)?, request.size_bytes).await?;
+    let id = parse_id(&path)?;
+    let name = query.name.map(|name| super::api::parse_name(&app, &name)).transpose()?;
+    if let Some(name) = &name
+        && app.services.names.resolve_name(name).is_some_and(|(current, _)| current != id)
+    {
+        app.caller.require_mutable(name)?;
+    }
+    let view = app.puts.advance(&app.caller, name.as_ref(), id, request.size_bytes).await?;
     if view.is_complete() {
         app.services.leaving.after_write().await.map_err(super::leaving::not_handed_over)?;
     }

@@ -12,10 +12,15 @@ use velo_object::ObjectId;
 use velo_peers::refs::{RefName, Value};
 use velo_peers::retention::{NamePattern, Rule};
 use velo_peers::table::Schema as _;
+use velo_runtime::spawn_blocking;
+use velo_runtime::task::joined;
 
 use super::api::{no_such_name, parse_name, parse_pattern, remember_version, resolve_reference};
 use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
+
+/// The time after which `velo prune --all` regards an upload as abandoned.
+const IDLE_UPLOAD_TIME: std::time::Duration = std::time::Duration::from_secs(60);
 
 async fn resolve(app: &App, path: &str) -> Result<ObjectId, ApiError> {
     resolve_reference(app, path).await?.id.parse().map_err(ApiError::invalid)
@@ -94,10 +99,18 @@ pub(super) async fn remove_rule(
 pub(super) async fn prune(app: App, Input { body: request, .. }: Input<routes::Prune>) -> JsonResult<Pruned> {
     // A client that disconnects must not end the protection of last copies while velod is still deleting.
     let retention = app.services.retention.clone();
-    Ok(Json(
+    let removes_uploads = request.all && !request.dry_run;
+    let mut pruned =
         velo_runtime::task::run_to_completion(async move { retention.collector.prune(request).await })
-            .await?,
-    ))
+            .await?;
+    if removes_uploads {
+        let incoming = app.services.incoming.clone();
+        pruned.bytes += joined(spawn_blocking(move || incoming.remove_idle(IDLE_UPLOAD_TIME))).await;
+    }
+    if !pruned.dry_run && !pruned.old_versions.is_empty() {
+        app.caller.add_detail(format_args!("releases {}", pruned.old_versions.join(", ")));
+    }
+    Ok(Json(pruned))
 }
 
 pub(super) async fn prune_versions(
@@ -105,6 +118,7 @@ pub(super) async fn prune_versions(
     Input { path, body: rule, .. }: Input<routes::PruneVersions>,
 ) -> JsonResult<Removal> {
     let name = parse_name(&app, &path)?;
+    app.caller.add_detail(format_args!("{} versions, {} ms", rule.versions, rule.age_ms));
     let put = crate::entitlements::put_owner(&app.caller);
     Ok(Json(app.services.retention.collector.expire(&name, parse_rule(rule)?, &put).await?))
 }
@@ -113,6 +127,7 @@ pub(super) async fn discard(
     app: App,
     Input { body: request, .. }: Input<routes::DiscardCache>,
 ) -> JsonResult<Removal> {
+    app.caller.add_detail(request.ids.join(", "));
     let blobs = request.ids.iter().map(|id| id.parse().map(|id: ObjectId| id.blob));
     let blobs = blobs.collect::<Result<_, _>>().map_err(ApiError::invalid)?;
     let retention = app.services.retention.clone();
@@ -155,9 +170,10 @@ pub(super) async fn usage(
     app: App,
     Input { query, .. }: Input<routes::GetDiskUsage>,
 ) -> JsonResult<DiskUsage> {
-    Ok(Json(
-        app.services.retention.usage(query.items, &app.services.repositories.pinned_blobs().await).await?,
-    ))
+    let usage =
+        app.services.retention.usage(query.items, &app.services.repositories.pinned_blobs().await).await?;
+    let incoming = app.services.incoming.clone();
+    Ok(Json(DiskUsage { incoming_bytes: joined(spawn_blocking(move || incoming.bytes())).await, ..usage }))
 }
 
 pub(super) async fn cluster_usage(app: App, _: Input<routes::GetClusterUsage>) -> Json<Vec<MemberUsage>> {

@@ -1,19 +1,21 @@
 //! The router. `velo_api::routes` defines the routes, and the argument of each handler names the one that it serves.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::response::Response;
 use axum::{Json, Router};
 use velo_api::routes::{self, Description, Effect, Need, Route as _};
-use velo_api::{Right, RouteView};
+use velo_api::{NODE_HEADER, Right, RouteView};
 use velo_core::audit::Kind;
 use velo_http_server::{ApiError, Caller};
 
 use super::handler::{Handler, Input, bind};
 use super::{
-    App, Shared, api, backup, catalog, cluster, conflicts, content, imports, leaving, page, purges, puts,
+    App, Shared, affinity, api, backup, catalog, cluster, conflicts, content, imports, leaving, page,
+    prefixes, purges, puts,
 };
 use super::{replication, repositories, retention, rollouts, tokens, transfers, warm};
 
@@ -86,6 +88,10 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(page::names_script),
         bind(page::overview),
         bind(page::script),
+        bind(prefixes::list),
+        bind(prefixes::release),
+        bind(prefixes::set),
+        bind(prefixes::usage),
         bind(purges::list),
         bind(purges::start),
         bind(purges::status),
@@ -124,10 +130,12 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(rollouts::report),
         bind(rollouts::set),
         bind(rollouts::status),
+        bind(tokens::anonymous),
         bind(tokens::create),
         bind(tokens::list),
         bind(tokens::own),
         bind(tokens::revoke),
+        bind(tokens::rotate),
         bind(transfers::cancel),
         bind(transfers::events),
         bind(transfers::fetch),
@@ -174,17 +182,26 @@ async fn serve(
         }
         _ => {}
     }
-    caller.log_as(match route.effect {
+    // The node's own users and health checks never wait.
+    if caller.token().is_some() {
+        caller.admit(route.max_body_bytes as u64).await?;
+    }
+    let app = App { shared, caller, right: route.need.right().unwrap_or(Right::Administer) };
+    if affinity::is_foreign(&app, route, &request) {
+        return affinity::forward(&app, request).await;
+    }
+    app.caller.log_as(match route.effect {
         Effect::Changes => Kind::Change,
         Effect::Uploads => Kind::Upload,
         Effect::Reads => Kind::Read,
     });
     DefaultBodyLimit::max(route.max_body_bytes).apply(&mut request);
-    let right = route.need.right().unwrap_or(Right::Administer);
-    let leaving = is_write(route).then(|| Arc::clone(&shared.services.leaving));
-    let response = handler(App { shared, caller, right }, request).await?;
-    if let Some(leaving) = leaving.filter(|_| response.status().is_success()) {
-        leaving.after_write().await.map_err(leaving::not_handed_over)?;
+    let mut response = handler(app.clone(), request).await?;
+    if is_write(route) && response.status().is_success() {
+        app.services.leaving.after_write().await.map_err(leaving::not_handed_over)?;
+    }
+    if app.caller.token().is_some() && !app.services.cluster.drained.load(Ordering::Relaxed) {
+        response.headers_mut().insert(NODE_HEADER, affinity::own_header(&app));
     }
     Ok(response)
 }

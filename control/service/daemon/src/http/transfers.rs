@@ -2,18 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::response::sse::Event;
-use tokio::sync::OwnedSemaphorePermit;
 use velo_api::JobPhase;
 use velo_api::*;
 use velo_core::directory::Purpose;
 use velo_core::transfers::{Destination, Fetch, Parts, Plan};
+use velo_http_server::fair::Lease;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{JobState, JobStatus, Owner};
 
@@ -316,8 +315,8 @@ pub(super) async fn cancel(
 }
 
 /// Acquires a permit for an event stream.
-pub(super) fn acquire_stream_permit(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
-    Arc::clone(&app.streams).try_acquire_owned().map_err(|_| {
+pub(super) fn acquire_stream_permit(app: &App) -> Result<Lease, ApiError> {
+    app.caller.try_take(&app.streams, super::MAX_STREAMS).ok_or_else(|| {
         let reason = "too many event streams are open: close one";
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
     })

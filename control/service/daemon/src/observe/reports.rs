@@ -61,6 +61,22 @@ impl ReportProblems for Audit {
     }
 }
 
+impl ReportProblems for velo_core::access::Tokens {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let subject = match &self.expiring()[..] {
+            [] => return Vec::new(),
+            [label] => format!("the access token `{label}` expires"),
+            [label, others @ ..] => format!("the access tokens `{label}` and {} more expire", others.len()),
+        };
+        vec![(
+            Severity::Warning,
+            format!(
+                "{subject} soon: see `velo token ls`, and run `velo token rotate` or `velo token revoke`"
+            ),
+        )]
+    }
+}
+
 impl ReportProblems for Health {
     fn problems(&self) -> Vec<(Severity, String)> {
         // The message of a panic stays in the log, because it may contain names that the reader must not see.

@@ -1,4 +1,4 @@
-//! The files that remote clients have uploaded, in `incoming/` of the data directory.
+//! The files that remote clients have uploaded, in the directories `incoming/` of the node.
 //!
 //! | file | content |
 //! |---|---|
@@ -22,6 +22,7 @@ use futures_util::StreamExt as _;
 use velo_core::velod::Velod;
 use velo_files::extents::write_sparse;
 use velo_http_server::ApiError;
+use velo_http_server::incoming::write_error;
 use velo_object::{BlobId, PackEntry, PackReader, SizedBlob};
 use velo_runtime::spawn_blocking;
 use velo_runtime::task::joined;
@@ -29,16 +30,6 @@ use velo_runtime::task::joined;
 /// The time after which a silent client loses its file, so that its next connection can resume.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const BUFFER_BYTES: usize = 1 << 20;
-/// The time after which an abandoned upload is deleted.
-const LIFETIME: Duration = Duration::from_secs(24 * 3600);
-
-pub(super) fn io_error(error: io::Error) -> ApiError {
-    let message = format!("cannot store an upload in the data directory of the node: {error}");
-    match error.kind() {
-        io::ErrorKind::StorageFull => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "full", message),
-        _ => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", message),
-    }
-}
 
 fn create_parent(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))
@@ -49,7 +40,7 @@ pub(super) fn received_bytes(path: &Path) -> Option<u64> {
     path.metadata().ok().map(|metadata| metadata.len())
 }
 
-fn open_at(path: &Path, offset: u64, size_bytes: u64) -> Result<File, ApiError> {
+fn open_at(path: &Path, offset: u64) -> Result<File, ApiError> {
     if offset > 0 && received_bytes(path) != Some(offset) {
         let reason = "the upload of this file is at another offset: ask for the state of the put again";
         return Err(ApiError::new(StatusCode::CONFLICT, "conflict", reason));
@@ -58,12 +49,7 @@ fn open_at(path: &Path, offset: u64, size_bytes: u64) -> Result<File, ApiError> 
         // An earlier file may already be linked into the store.
         let _ = std::fs::remove_file(path);
     }
-    create_parent(path).map_err(io_error)?;
-    let disk = rustix::fs::statvfs(path.parent().unwrap_or(path)).map_err(|error| io_error(error.into()))?;
-    if size_bytes - offset > disk.f_bavail.saturating_mul(disk.f_frsize) {
-        return Err(io_error(io::ErrorKind::StorageFull.into()));
-    }
-    File::options().write(true).create(true).truncate(false).open(path).map_err(io_error)
+    File::options().write(true).create(true).truncate(false).open(path).map_err(write_error)
 }
 
 /// Appends zeros and a body to the file of a blob. The bytes before an error stay.
@@ -73,7 +59,7 @@ pub(super) async fn append(
     size_bytes: u64,
     body: Body,
 ) -> Result<(), ApiError> {
-    let (file, mut offset) = (Arc::new(open_at(path, zeros.start, size_bytes)?), zeros.end);
+    let (file, mut offset) = (Arc::new(open_at(path, zeros.start)?), zeros.end);
     let (mut chunks, mut buffer, mut writing) = (body.into_data_stream(), Vec::new(), None);
     loop {
         let end = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
@@ -81,6 +67,10 @@ pub(super) async fn append(
                 Some(Err(ApiError::invalid("the body is longer than the file")))
             }
             Ok(Some(Ok(chunk))) => {
+                // Doubling would exceed the memory that the request has reserved.
+                if buffer.len() + chunk.len() > buffer.capacity() {
+                    buffer.reserve_exact(chunk.len() + BUFFER_BYTES - buffer.len());
+                }
                 buffer.extend_from_slice(&chunk);
                 None
             }
@@ -98,7 +88,7 @@ pub(super) async fn append(
         let write = spawn_blocking(move || {
             write_sparse(&file, &bytes, start)
                 .and_then(|()| file.set_len(start + bytes.len() as u64))
-                .map_err(io_error)
+                .map_err(write_error)
         });
         match end {
             Some(result) => return joined(write).await.and(result),
@@ -110,10 +100,10 @@ pub(super) async fn append(
 /// Moves a complete file into the store. Returns whether it has the expected id.
 pub(super) async fn store(velod: &Velod, path: &Path, expected: SizedBlob) -> Result<bool, ApiError> {
     // The store links a read-only file instead of copying it.
-    std::fs::set_permissions(path, Permissions::from_mode(0o444)).map_err(io_error)?;
-    let ingested = velod.adopt(expected.size_bytes, File::open(path).map_err(io_error)?.into()).await?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o444)).map_err(write_error)?;
+    let ingested = velod.adopt(expected.size_bytes, File::open(path).map_err(write_error)?.into()).await?;
     let path = path.to_owned();
-    joined(spawn_blocking(move || std::fs::remove_file(path))).await.map_err(io_error)?;
+    joined(spawn_blocking(move || std::fs::remove_file(path))).await.map_err(write_error)?;
     Ok(ingested.blob == expected.blob)
 }
 
@@ -127,7 +117,7 @@ fn verified_entries(pack: &[u8]) -> Result<Vec<PackEntry>, ApiError> {
 pub(super) fn save_pack(dir: &Path, pack: &Bytes) -> Result<(), ApiError> {
     verified_entries(pack)?;
     let path = dir.join(BlobId::of(pack).to_hex());
-    create_parent(&path).and_then(|()| std::fs::write(&path, pack)).map_err(io_error)
+    create_parent(&path).and_then(|()| std::fs::write(&path, pack)).map_err(write_error)
 }
 
 /// Returns the files of the intact packs in a folder, except for the packs that are known.
@@ -135,18 +125,4 @@ pub(super) fn read_packs(dir: &Path, is_known: impl Fn(&Path) -> bool) -> Vec<(P
     let paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let read = |path: PathBuf| Some((verified_entries(&std::fs::read(&path).ok()?).ok()?, path));
     paths.filter(|path| !is_known(path)).filter_map(read).map(|(entries, path)| (path, entries)).collect()
-}
-
-/// Deletes the uploads that nobody has continued for a day.
-pub(super) fn remove_abandoned(dir: &Path) {
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        let age = entry
-            .metadata()
-            .and_then(|metadata| metadata.modified())
-            .ok()
-            .and_then(|time| time.elapsed().ok());
-        if age.is_some_and(|age| age > LIFETIME) {
-            let _ = std::fs::remove_file(entry.path()).or_else(|_| std::fs::remove_dir_all(entry.path()));
-        }
-    }
 }

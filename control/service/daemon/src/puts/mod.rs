@@ -12,7 +12,7 @@ mod small_files;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
-use std::path::PathBuf;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,8 @@ use axum::http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use velo_api::{MAX_PUT_TABLE_BYTES, PutView};
+use velo_core::access::{Charge, Files, QuotaError};
+use velo_core::retention::files_of;
 use velo_core::transfers::Jobs as _;
 use velo_core::velod::Hold;
 use velo_http_server::content::as_blob;
@@ -28,6 +30,7 @@ use velo_http_server::{ApiError, Caller, ContentReader};
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, SizedBlob};
 use velo_peers::access::Right;
 use velo_peers::messages::MAX_IDS;
+use velo_peers::refs::RefName;
 use velo_runtime::keyed_lock::KeyedLock;
 use velo_runtime::task::{joined, run_to_completion};
 use velo_socket::Priority;
@@ -40,11 +43,14 @@ use crate::services::Services;
 const MAX_SESSIONS: usize = 128;
 /// The time after which the files of an idle put become ordinary cache.
 const SESSION_LIFETIME: Duration = Duration::from_secs(600);
+/// The time after which an abandoned upload is deleted.
+const UPLOAD_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of these intervals between two passes over the stored uploads.
 const INTERVALS_PER_SWEEP: u64 = 60;
-/// Maximum number of trees whose packs are built at once. Each takes up to 96 MiB.
+/// Maximum number of trees whose packs are built at once, and the memory of each.
 const CONCURRENT_BUILDS: usize = 2;
+const BUILD_BYTES: u64 = 96 << 20;
 /// The limits of the last fetch.
 const NO_SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
@@ -63,6 +69,8 @@ struct Session {
     hold: Hold,
     state: tokio::sync::Mutex<State>,
     last_use: Mutex<Instant>,
+    /// The quota of the content, and of each upload for it.
+    charges: Mutex<HashMap<BlobId, Charge>>,
 }
 
 /// The puts in progress.
@@ -70,10 +78,29 @@ pub(crate) struct Puts {
     services: Arc<Services>,
     content: Arc<ContentReader>,
     entitlements: Arc<Entitlements>,
-    sessions: Mutex<HashMap<PathBuf, Arc<Session>>>,
+    sessions: Mutex<HashMap<String, Arc<Session>>>,
     /// Serialises the work on each incoming file.
     files: KeyedLock,
     builds: Semaphore,
+}
+
+/// Returns the name of a caller's upload, and of its session.
+fn upload_name(caller: &Caller, id: ObjectId) -> String {
+    let owner = caller.token_id().map_or_else(|| "node".to_owned(), |token| token.to_string());
+    format!("{owner}-{}-{}", id.kind.as_str(), id.blob.to_hex())
+}
+
+/// Counts files for the quotas of their future name, or else for those of the caller.
+pub(crate) async fn charge(
+    caller: &Caller,
+    name: Option<&RefName>,
+    files: Files,
+) -> Result<Charge, QuotaError> {
+    match (name, caller.token()) {
+        (Some(name), _) => caller.access().quotas.admit(name, files).await,
+        (None, Some(token)) => caller.access().quotas.admit_unnamed(token, files).await,
+        (None, None) => Ok(Charge::default()),
+    }
 }
 
 async fn expiry_loop(puts: Arc<Puts>) {
@@ -90,8 +117,8 @@ async fn expiry_loop(puts: Arc<Puts>) {
                 .await
         {
             puts.entitlements.expire_uploads().await;
-            let dir = puts.services.cluster.paths.incoming_dir();
-            joined(velo_runtime::spawn_blocking(move || incoming::remove_abandoned(&dir))).await;
+            let incoming = Arc::clone(&puts.services.incoming);
+            joined(velo_runtime::spawn_blocking(move || incoming.remove_idle(UPLOAD_LIFETIME))).await;
         }
     }
 }
@@ -103,31 +130,48 @@ impl Puts {
         content: Arc<ContentReader>,
         entitlements: Arc<Entitlements>,
     ) -> Arc<Self> {
-        let (sessions, files, builds) =
-            (Mutex::default(), KeyedLock::default(), Semaphore::new(CONCURRENT_BUILDS));
+        let (sessions, files, builds) = (
+            Mutex::default(),
+            KeyedLock::default(),
+            Semaphore::new(velo_runtime::host::Budget::Service.count(CONCURRENT_BUILDS, BUILD_BYTES)),
+        );
         let puts = Arc::new(Self { services, content, entitlements, sessions, files, builds });
         velo_runtime::spawn_loop("put_expiry", &puts, expiry_loop);
         puts
     }
 
-    fn path(&self, caller: &Caller, id: ObjectId) -> PathBuf {
-        let owner = caller.token_id().map_or_else(|| "node".to_owned(), |token| token.to_string());
-        self.services.cluster.paths.incoming_dir().join(format!(
-            "{owner}-{}-{}",
-            id.kind.as_str(),
-            id.blob.to_hex()
-        ))
+    /// Counts existing content for the quotas of a name that is about to point to it.
+    pub(crate) async fn charge_version(&self, name: &RefName, id: ObjectId) -> Result<Charge, ApiError> {
+        let quotas = &self.services.access.quotas;
+        let files = match id.kind {
+            _ if !quotas.applies_to(name) => return Ok(Charge::default()),
+            ObjectKind::Tree => files_of(id.blob, self.content.load_table(id).await?.tree()),
+            ObjectKind::Blob => {
+                let holders = self.services.retention.locator.holders(&[(id, 1)].into()).await.remove(&id);
+                let size_bytes = match holders.and_then(|holders| holders.size_bytes) {
+                    Some(size_bytes) => size_bytes,
+                    None => self.content.open_range(id, None, 0..1).await?.size,
+                };
+                vec![SizedBlob { blob: id.blob, size_bytes }]
+            }
+        };
+        Ok(quotas.admit(name, files).await?)
     }
 
     /// Finds or starts a session. At the limit, the one that was idle for the longest time ends; its client can resume.
     async fn session(&self, caller: &Caller, root: ObjectId) -> Arc<Session> {
-        let key = self.path(caller, root);
+        let key = upload_name(caller, root);
         if let Some(session) = self.sessions.lock().get(&key) {
             *session.last_use.lock() = Instant::now();
             return Arc::clone(session);
         }
         let hold = Hold::working_set(&self.services.velod).await;
-        let session = Arc::new(Session { hold, state: Default::default(), last_use: Instant::now().into() });
+        let session = Arc::new(Session {
+            hold,
+            charges: Mutex::default(),
+            state: Default::default(),
+            last_use: Instant::now().into(),
+        });
         let mut sessions = self.sessions.lock();
         let oldest =
             sessions.iter().min_by_key(|(_, session)| *session.last_use.lock()).map(|(key, _)| key.clone());
@@ -147,9 +191,16 @@ impl Puts {
     ) -> Result<(), ApiError> {
         // A write must end before the next upload of this file reads its length.
         run_to_completion(async move {
-            let (session, path) =
-                (self.session(&caller, root).await, self.path(&caller, as_blob(content.blob)));
-            let guard = self.files.lock(&path.to_string_lossy()).await;
+            let session = self.session(&caller, root).await;
+            let name = upload_name(&caller, as_blob(content.blob));
+            let admitted = charge(&caller, None, vec![content]).await?;
+            let guard = self.files.lock(&name).await;
+            self.services
+                .incoming
+                .reserve(&caller, 0, caller.body_bytes().unwrap_or(content.size_bytes - zeros.end))
+                .await?;
+            session.charges.lock().entry(content.blob).or_insert(admitted);
+            let path = self.services.incoming.path(&name);
             incoming::append(&path, zeros, content.size_bytes, body).await?;
             // The client uploads its next file meanwhile. The next round waits for this, and repeats it after an error.
             velo_runtime::spawn(async move {
@@ -168,13 +219,18 @@ impl Puts {
         root: ObjectId,
         pack: Bytes,
     ) -> Result<(), ApiError> {
-        let (_session, dir) = (self.session(caller, root).await, self.path(caller, root));
+        let _session = self.session(caller, root).await;
+        self.services.incoming.check(caller, pack.len() as u64).await?;
+        let dir = self.services.incoming.path(&upload_name(caller, root));
         joined(velo_runtime::spawn_blocking(move || incoming::save_pack(&dir, &pack))).await
     }
 
     /// Moves the upload of a blob into the store if all of it has arrived. Otherwise returns the offset for the rest.
     async fn store_if_complete(&self, caller: &Caller, content: SizedBlob) -> Result<u64, ApiError> {
-        let path = self.path(caller, as_blob(content.blob));
+        let Some(path) = self.services.incoming.find(&upload_name(caller, as_blob(content.blob))).pop()
+        else {
+            return Ok(0);
+        };
         let received = incoming::received_bytes(&path).filter(|bytes| *bytes <= content.size_bytes);
         if received != Some(content.size_bytes) {
             return Ok(received.unwrap_or(0));
@@ -202,7 +258,7 @@ impl Puts {
         let mut lacking = HashMap::new();
         for content in blobs {
             let id = as_blob(content.blob);
-            let _guard = self.files.lock(&self.path(caller, id).to_string_lossy()).await;
+            let _guard = self.files.lock(&upload_name(caller, id)).await;
             lacking.insert(id.blob, self.store_if_complete(caller, *content).await?);
             if !state.readable.contains(&id.blob) && self.entitlements.has_uploaded(caller, id).await? {
                 state.readable.insert(id.blob);
@@ -229,31 +285,56 @@ impl Puts {
             }
         }
         let needed = blobs.iter().filter(|content| lacking.contains_key(&content.blob));
-        self.check_space(
-            needed.map(|content| content.size_bytes - lacking[&content.blob]).fold(0, u64::saturating_add),
-        )
-        .await?;
+        self.services
+            .incoming
+            .check(
+                caller,
+                needed
+                    .map(|content| content.size_bytes - lacking[&content.blob])
+                    .fold(0, u64::saturating_add),
+            )
+            .await?;
         Ok(lacking)
-    }
-
-    async fn check_space(&self, needed_bytes: u64) -> Result<(), ApiError> {
-        if needed_bytes == 0 {
-            return Ok(());
-        }
-        let available_bytes = self.services.room.make(needed_bytes).await?;
-        if needed_bytes > available_bytes {
-            let reason = format!(
-                "the node has room for {available_bytes} bytes, and the put needs {needed_bytes}: use another node, or ask its operator to free space"
-            );
-            return Err(ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "full", reason));
-        }
-        Ok(())
     }
 
     /// Runs one round: completes the put, or lists what it lacks. `size_bytes` is that of the file or the table.
     pub(crate) async fn advance(
         &self,
         caller: &Caller,
+        name: Option<&RefName>,
+        id: ObjectId,
+        size_bytes: u64,
+    ) -> Result<PutView, ApiError> {
+        let result = self.run_round(caller, name, id, size_bytes).await;
+        // A put that does not fit must not keep its quota and its files.
+        if result.as_ref().is_err_and(|error| error.status == StatusCode::INSUFFICIENT_STORAGE) {
+            self.sessions.lock().remove(&upload_name(caller, id));
+        }
+        result
+    }
+
+    /// Counts the content of a put for its quotas, before its files are uploaded or fetched.
+    async fn admit(
+        &self,
+        caller: &Caller,
+        name: Option<&RefName>,
+        session: &Session,
+        id: ObjectId,
+        size_bytes: u64,
+    ) -> Result<(), ApiError> {
+        let files = match id.kind {
+            ObjectKind::Tree => files_of(id.blob, self.content.load_table(id).await?.tree()),
+            ObjectKind::Blob => vec![SizedBlob { blob: id.blob, size_bytes }],
+        };
+        let admitted = charge(caller, name, files).await?;
+        session.charges.lock().insert(id.blob, admitted);
+        Ok(())
+    }
+
+    async fn run_round(
+        &self,
+        caller: &Caller,
+        name: Option<&RefName>,
         id: ObjectId,
         size_bytes: u64,
     ) -> Result<PutView, ApiError> {
@@ -268,6 +349,9 @@ impl Puts {
         let is_known = is_tree
             && self.entitlements.allows(caller, id, Right::Read).await?
             && self.services.retention.copies.is_available(id).await?;
+        if is_known || !is_tree {
+            self.admit(caller, name, &session, id, size_bytes).await?;
+        }
         if !is_known {
             let root = [SizedBlob { blob: id.blob, size_bytes }];
             if let Some(offset) =
@@ -277,6 +361,7 @@ impl Puts {
                 return Ok(PutView { lacks_root: true, received, ..PutView::default() });
             }
             if is_tree {
+                self.admit(caller, name, &session, id, size_bytes).await?;
                 let view = self.advance_tree(caller, (&session, state), id).await?;
                 if !view.is_complete() {
                     return Ok(view);
@@ -286,10 +371,12 @@ impl Puts {
         self.fetch(id).await?;
         self.services.velod.add_owner(id, crate::entitlements::put_owner(caller)).await?;
         self.entitlements.record_upload(caller, id).await?;
-        let dir = self.path(caller, id);
-        self.sessions.lock().remove(&dir);
+        self.sessions.lock().remove(&upload_name(caller, id));
+        session.charges.lock().clear();
         state.small_files = SmallFiles::default();
-        let _ = joined(velo_runtime::spawn_blocking(move || std::fs::remove_dir_all(dir))).await;
+        for dir in self.services.incoming.find(&upload_name(caller, id)) {
+            let _ = joined(velo_runtime::spawn_blocking(move || std::fs::remove_dir_all(dir))).await;
+        }
         Ok(PutView::default())
     }
 
@@ -303,7 +390,9 @@ impl Puts {
         let mut lacking =
             self.lacking(caller, (session, state), &Vec::from_iter(table.tree().blobs()), true).await?;
         let small_files = &mut state.small_files;
-        small_files.add_uploaded(self.path(caller, id)).await;
+        for dir in self.services.incoming.find(&upload_name(caller, id)) {
+            small_files.add_uploaded(dir).await;
+        }
         small_files.add_readable(&self.entitlements, &self.content, caller, &table).await;
         if lacking.is_empty() && small_files.lacking(&table).next().is_none() {
             let _permit = self.builds.acquire().await;

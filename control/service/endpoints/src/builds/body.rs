@@ -1,13 +1,15 @@
 //! Stores the body of a PUT as a blob.
 
 use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
+use std::io::Write as _;
+use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt as _;
-use velo_http_server::ApiError;
+use velo_http_server::incoming::write_error;
+use velo_http_server::{ApiError, Caller};
 use velo_object::BlobId;
 use velo_runtime::task::joined;
 
@@ -37,46 +39,47 @@ fn digest_in(key: &str) -> Option<[u8; 32]> {
     (segments.next()? == "cas").then_some(digest)
 }
 
-fn write_error(error: io::Error) -> ApiError {
-    let message = format!("cannot write a file in the data directory of the node: {error}");
-    match error.kind() {
-        io::ErrorKind::StorageFull => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "full", message),
-        _ => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", message),
-    }
-}
-
-async fn append(file: File, bytes: Vec<u8>) -> Result<File, ApiError> {
-    joined(velo_runtime::spawn_blocking(move || (&file).write_all(&bytes).map(|()| file)))
+async fn append(file: Arc<File>, bytes: Vec<u8>) -> Result<Arc<File>, ApiError> {
+    joined(velo_runtime::spawn_blocking(move || (&*file).write_all(&bytes).map(|()| file)))
         .await
         .map_err(write_error)
+}
+
+/// Reserves space for the next bytes of an entry.
+pub(super) async fn reserve(
+    cache: &BuildCache,
+    caller: &Caller,
+    earlier_bytes: u64,
+    next_bytes: u64,
+) -> Result<(), ApiError> {
+    if earlier_bytes.saturating_add(next_bytes) > MAX_ENTRY_BYTES {
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid", "an entry has at most 16 GiB"));
+    }
+    cache.incoming.reserve(caller, earlier_bytes, next_bytes).await
 }
 
 /// Stores a body. If the key has a digest, that must be the body's SHA-256 or BLAKE3 hash.
 pub(super) async fn store(
     cache: &BuildCache,
+    caller: &Caller,
     key: &str,
-    headers: &HeaderMap,
     body: Body,
 ) -> Result<BlobId, ApiError> {
-    let check_size = |size_bytes: u64| match size_bytes <= MAX_ENTRY_BYTES {
-        true => Ok(()),
-        false => Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid", "an entry has at most 16 GiB")),
-    };
-    check_size(
-        headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0),
-    )?;
     let expected = digest_in(key);
     let (mut blake3, mut sha256) =
         (blake3::Hasher::new(), expected.map(|_| digest::Context::new(&digest::SHA256)));
     let (mut chunks, mut buffer, mut file) = (body.into_data_stream(), Vec::new(), None);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|_| ApiError::invalid("the upload was interrupted"))?;
-        check_size(blake3.update(&chunk).count())?;
+        blake3.update(&chunk);
         sha256.iter_mut().for_each(|hasher| hasher.update(&chunk));
         buffer.extend_from_slice(&chunk);
         if buffer.len() > BUFFER_BYTES {
-            let open = file.take().map_or_else(|| tempfile::tempfile_in(&cache.temporary_dir), Ok);
-            file = Some(append(open.map_err(write_error)?, std::mem::take(&mut buffer)).await?);
+            if caller.body_bytes().is_none() {
+                reserve(cache, caller, blake3.count(), BUFFER_BYTES as u64).await?;
+            }
+            let open = file.take().map_or_else(|| cache.incoming.file(), Ok)?;
+            file = Some(append(open, std::mem::take(&mut buffer)).await?);
         }
     }
     let blob = BlobId::from_bytes(blake3.finalize().into());
@@ -88,7 +91,6 @@ pub(super) async fn store(
         return Err(ApiError::new(StatusCode::BAD_REQUEST, "mismatch", reason));
     }
     let Some(file) = file else { return Ok(cache.velod.ingest_bytes(blob, buffer).await?.blob) };
-    let mut file = append(file, buffer).await?;
-    file.rewind().map_err(write_error)?;
-    Ok(cache.velod.ingest(blob, file.into()).await?.blob)
+    let file = append(file, buffer).await?.try_clone().map_err(write_error)?;
+    Ok(cache.velod.adopt(blake3.count(), file.into()).await?.blob)
 }

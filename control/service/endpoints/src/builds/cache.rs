@@ -3,8 +3,6 @@
 //! A node keeps each entry that its clients write or read. A write also removes other versions from the members that the
 //! directory lists, so a node serves its own entries without asking.
 
-use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +14,8 @@ use velo_core::loops::Loops;
 use velo_core::metrics::Metrics;
 use velo_core::retention::Retention;
 use velo_core::velod::{Velod, VelodError};
-use velo_http_server::content::Content;
+use velo_http_server::content::{Content, read_start};
+use velo_http_server::incoming::Incoming;
 use velo_http_server::{ApiError, ContentReader};
 use velo_object::BlobId;
 use velo_peers::builds::{Alias, BuildEntry, BuildRequest, MAX_INLINE_BYTES};
@@ -43,7 +42,7 @@ pub struct BuildCache {
     pub(super) metrics: Arc<Metrics>,
     pub(super) velod: Velod,
     retention: Arc<Retention>,
-    pub(super) temporary_dir: PathBuf,
+    pub(super) incoming: Arc<Incoming>,
     directory: Arc<DirectoryService>,
     content: ContentReader,
     members: Members,
@@ -56,7 +55,11 @@ pub struct BuildCache {
 impl BuildCache {
     /// Loads the entries. This must precede the directory's first listing.
     #[boxed]
-    pub async fn open(core: &Core, settings: velo_config::Builds) -> Result<Arc<Self>, VelodError> {
+    pub async fn open(
+        core: &Core,
+        incoming: Arc<Incoming>,
+        settings: velo_config::Builds,
+    ) -> Result<Arc<Self>, VelodError> {
         let restore = |page: Vec<(Vec<u8>, Vec<u8>)>| {
             let mut aliases = core.directory.aliases.lock();
             for (alias, blob) in page {
@@ -71,11 +74,13 @@ impl BuildCache {
             metrics: Arc::clone(&core.metrics),
             velod: core.velod.clone(),
             retention: Arc::clone(&core.retention),
-            temporary_dir: core.cluster.paths.data_dir().to_owned(),
+            incoming,
             directory: Arc::clone(&core.directory),
             content: ContentReader::new(core.velod.clone(), Arc::clone(&core.transfers)),
             members: Members::new(core),
-            copies: Arc::new(Semaphore::new(MAX_PENDING_COPIES)),
+            copies: Arc::new(Semaphore::new(
+                velo_runtime::host::Budget::Cache.count(MAX_PENDING_COPIES, MAX_INLINE_BYTES),
+            )),
             changed: Notify::new(),
             storing: Default::default(),
         }))
@@ -149,9 +154,8 @@ impl BuildCache {
         let opened = self.open_local(alias).await?;
         let mut entry = BuildEntry { blob: opened.blob, size_bytes: opened.size, content: None };
         if with_content && opened.size <= MAX_INLINE_BYTES {
-            let ((file, offset), mut bytes) = (opened.position(), vec![0; opened.size as usize]);
-            let read = move || file.read_exact_at(&mut bytes, offset).map(|()| bytes);
-            entry.content = Some(joined(velo_runtime::spawn_blocking(read)).await.ok()?);
+            let (file, offset) = opened.position();
+            entry.content = Some(read_start(file, offset..offset + opened.size, u64::MAX).await.ok()?);
         }
         Some(entry)
     }

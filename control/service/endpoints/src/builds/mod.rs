@@ -98,12 +98,18 @@ async fn respond(cache: &Arc<BuildCache>, caller: &Caller, request: Request) -> 
             Ok(response)
         }
         "PUT" => {
-            if let Err(error) = authorize(cache, caller, Right::Write, &key) {
-                body::discard(&parts.headers, body).await;
+            let admit = async {
+                authorize(cache, caller, Right::Write, &key)?;
+                caller.log_as(Kind::Upload);
+                body::reserve(cache, caller, 0, caller.body_bytes().unwrap_or(0)).await
+            };
+            if let Err(error) = admit.await {
+                if error.status != StatusCode::PAYLOAD_TOO_LARGE {
+                    body::discard(&parts.headers, body).await;
+                }
                 return Err(error);
             }
-            caller.log_as(Kind::Upload);
-            let blob = body::store(cache, &key, &parts.headers, body).await?;
+            let blob = body::store(cache, caller, &key, body).await?;
             cache.set(alias, Some(blob)).await?;
             metrics.build_cache_writes.inc();
             Ok(StatusCode::OK.into_response())

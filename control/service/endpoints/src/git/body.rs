@@ -15,8 +15,14 @@ const MAX_BODY_BYTES: u32 = 32 << 20;
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bytes that all bodies may take.
-static BUDGET: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(16 * MAX_BODY_BYTES as usize)));
+static BUDGET: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
+    Arc::new(Semaphore::new(velo_runtime::host::Budget::Service.bytes(16 * MAX_BODY_BYTES as usize)))
+});
+
+/// Returns a buffer for the updates of a push, which may change very many refs.
+pub(super) fn new_buffer() -> Buffer {
+    Buffer::new(&BUDGET, 4 * MAX_BODY_BYTES)
+}
 
 pub(super) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
     let read = async {

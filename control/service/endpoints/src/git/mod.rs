@@ -9,6 +9,7 @@ mod lfs;
 mod mirror;
 mod packs;
 mod process;
+mod push;
 mod request;
 mod webhook;
 
@@ -126,6 +127,7 @@ impl Endpoint {
                     "" | "identity" => body,
                     _ => Body::from(request.read_decoded(body).await?),
                 };
+                let body = push::log_updates(caller, body).await?;
                 self.processes.respond(Invocation::rpc(&git, Service::Receive, &request, body)).await
             }
             Route::Rpc(Service::Upload) => {

@@ -6,7 +6,6 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -20,6 +19,7 @@ use tokio::sync::watch;
 use velo_core::metrics::Metrics;
 use velo_git::{FetchRequest, Git, RepositoryName};
 use velo_http_server::ApiError;
+use velo_http_server::content::{COPY_BYTES, read_start};
 use velo_http_server::sendfile::SendfileQueue;
 use velo_runtime::spawn_blocking;
 
@@ -108,11 +108,9 @@ pub(super) async fn read_chunk(
     if let Some(placeholder) = queue.and_then(|queue| queue.placeholder(file, offset, bytes)) {
         return Ok(Some((placeholder, offset + bytes)));
     }
-    let (file, mut chunk) = (Arc::clone(file), vec![0; bytes as usize]);
-    spawn_blocking(move || {
-        file.read_exact_at(&mut chunk, offset).map(|()| Some((chunk.into(), offset + bytes)))
-    })
-    .await?
+    let chunk = read_start(Arc::clone(file), offset..offset + bytes, COPY_BYTES).await?;
+    let end = offset + chunk.len() as u64;
+    Ok(Some((chunk.into(), end)))
 }
 
 /// The recent and running responses to fetches.

@@ -6,6 +6,7 @@
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use percent_encoding::percent_decode_str;
+use velo_http_server::Caller;
 use velo_runtime::now_ms;
 
 use super::checksum::{self, Algorithm, Checksum};
@@ -25,7 +26,11 @@ const RANGE_HEADER: &str = "x-amz-copy-source-range";
 const DIRECTIVE_HEADER: &str = "x-amz-metadata-directive";
 
 /// Handles CopyObject and UploadPartCopy.
-pub(super) async fn copy(endpoint: &Endpoint, request: &Request) -> Result<Response, S3Error> {
+pub(super) async fn copy(
+    endpoint: &Endpoint,
+    caller: &Caller,
+    request: &Request,
+) -> Result<Response, S3Error> {
     let (source, mut request) = (source_request(request)?, request.clone());
     if source.bucket != NAMES_BUCKET && request.bucket != NAMES_BUCKET {
         // The header is encoded again, so that the service reads the source that `s3.buckets` has allowed.
@@ -35,12 +40,13 @@ pub(super) async fn copy(endpoint: &Endpoint, request: &Request) -> Result<Respo
         return forward::write(endpoint, &request, None).await;
     }
     let endpoint = endpoint.clone();
+    let caller = caller.clone();
     let operation = async move {
         let needs_bytes = is_part(&request) || Algorithm::requested(&request.headers).is_some();
         if source.bucket == request.bucket && !needs_bytes {
-            share_content(&endpoint, &source, &request).await
+            share_content(&endpoint, &caller, &source, &request).await
         } else {
-            copy_bytes(&endpoint, source, &request).await
+            copy_bytes(&endpoint, &caller, source, &request).await
         }
     };
     Ok(spawn_with_keep_alive(operation).await)
@@ -94,6 +100,7 @@ fn precondition_failed() -> S3Error {
 
 async fn share_content(
     endpoint: &Endpoint,
+    caller: &Caller,
     source: &Request,
     request: &Request,
 ) -> Result<Response, S3Error> {
@@ -117,6 +124,7 @@ async fn share_content(
             "a copy of an object to itself must replace its metadata",
         ));
     }
+    let _charge = put::charge(caller, &request.key, object.content).await?;
     let copy = uploads
         .copy(&object, &request.key, Attributes { etag, headers }, put::write_condition(request)?)
         .await?;
@@ -127,6 +135,7 @@ async fn share_content(
 /// reads contain placeholders for `sendfile`.
 async fn copy_bytes(
     endpoint: &Endpoint,
+    caller: &Caller,
     mut source: Request,
     request: &Request,
 ) -> Result<Response, S3Error> {
@@ -163,9 +172,9 @@ async fn copy_bytes(
     let response = if upload.bucket != NAMES_BUCKET {
         forward::write(endpoint, &upload, Some(payload)).await?
     } else if is_part(&upload) {
-        endpoint.multipart.upload_part(&upload, payload).await?
+        endpoint.multipart.upload_part(&*endpoint.node, caller, &upload, payload).await?
     } else {
-        put::put(&*endpoint.node, &upload, payload).await?
+        put::put(&*endpoint.node, caller, &upload, payload).await?
     };
     Ok(if response.status().is_success() { result(request, response.headers(), now_ms()) } else { response })
 }

@@ -67,6 +67,7 @@ async fn delete_listed(
     if object.get("Size").or(object.get("LastModifiedTime")).is_some() {
         return Err(not_implemented("support conditions on the size or time for names: use the ETag"));
     }
+    writable_name(key).iter().try_for_each(|name| caller.require_mutable(name))?;
     node.uploads().delete(key, object.get("ETag").map_or(Condition::None, match_condition)).await?;
     writable_name(key).iter().for_each(|name| caller.record_upload(name));
     Ok(())

@@ -31,10 +31,12 @@ pub(super) enum Code {
     NoSuchUpload,
     NotImplemented,
     PreconditionFailed,
+    QuotaExceeded,
     RequestHeaderSectionTooLarge,
     RequestTimeTooSkewed,
     SignatureDoesNotMatch,
     SlowDown,
+    StorageFull,
     XAmzContentSHA256Mismatch,
 }
 
@@ -60,6 +62,7 @@ impl Code {
         match self {
             Self::AccessDenied
             | Self::InvalidAccessKeyId
+            | Self::QuotaExceeded
             | Self::RequestTimeTooSkewed
             | Self::SignatureDoesNotMatch => StatusCode::FORBIDDEN,
             Self::AuthorizationHeaderMalformed
@@ -83,6 +86,7 @@ impl Code {
             Self::NoSuchBucket | Self::NoSuchKey | Self::NoSuchUpload => StatusCode::NOT_FOUND,
             Self::NotImplemented => StatusCode::NOT_IMPLEMENTED,
             Self::PreconditionFailed => StatusCode::PRECONDITION_FAILED,
+            Self::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
             Self::SlowDown => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
@@ -113,6 +117,9 @@ impl IntoResponse for S3Error {
 impl From<ApiError> for S3Error {
     fn from(error: ApiError) -> Self {
         let code = match error.status {
+            _ if error.code == "quota" => Code::QuotaExceeded,
+            _ if error.code == "immutable" => Code::AccessDenied,
+            StatusCode::INSUFFICIENT_STORAGE => Code::StorageFull,
             StatusCode::NOT_FOUND => Code::NoSuchKey,
             StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => Code::AccessDenied,
             StatusCode::BAD_REQUEST => Code::InvalidArgument,

@@ -19,7 +19,6 @@ use super::node::S3Node;
 use super::payload::Payload;
 use super::put::store;
 use super::response::{header_map, proxy_response};
-use super::spool::temporary_file;
 use super::{Endpoint, Request, not_implemented};
 
 /// Maximum size of a listing. Some services return more than S3's 1,000 keys.
@@ -77,7 +76,7 @@ pub(super) async fn write(
     let mut headers = request.headers_matching(is_forwarded);
     let mut content = None;
     if let Some(payload) = payload {
-        let file = temporary_file(endpoint.node.temporary_dir())?;
+        let file = endpoint.node.incoming().file()?;
         let received = payload.receive((&file, 0), &request.headers, Algorithm::Sha256).await?;
         headers.extend(header_map(received.checksum.as_ref().map(Checksum::header)));
         let sha256 = received.digests[&Algorithm::Sha256].clone();

@@ -47,7 +47,7 @@ use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 use velo_http_server::{ApiError, Caller, HostNames};
 use velo_origin_client::{Bucket, RemoteError};
-use velo_peers::access::{Right, Token, TokenId};
+use velo_peers::access::{Right, Token, TokenId, Verifier};
 use velo_runtime::now_ms;
 
 pub use node::S3Node;
@@ -226,6 +226,7 @@ impl Endpoint {
         let host_bucket = host.and_then(|host| self.hosts.bucket(host)).map(str::to_owned);
         let auth =
             self.authenticate(caller, (&method, path, query), (host_bucket.as_deref(), &headers)).await?;
+        caller.admit(0).await?;
         let path = percent_decode_str(path).decode_utf8();
         let path = path.map_err(|_| S3Error::new(Code::InvalidURI, "the path is not UTF-8"))?;
         let path = path.strip_prefix('/').unwrap_or(&path);
@@ -268,12 +269,18 @@ impl Endpoint {
         let write_key = credentials(&settings.write_access_key, &settings.write_secret_key, true);
         let signer = signature::claimed_access_key(request.2, headers);
         if let Some(id) = signer.as_deref().and_then(TokenId::from_access_key) {
-            let token = caller.access().tokens.find(id).await;
-            let key = token
-                .and_then(|(token, _)| credentials(signer.as_ref()?, &token.verifier.s3_secret_key(), true));
-            let auth = signature::check(key.as_slice(), request, (host_bucket, headers), now_ms())?;
-            caller.assume(id).await?;
-            return Ok(auth);
+            let check = |key: Option<Credentials>| {
+                signature::check(key.as_slice(), request, (host_bucket, headers), now_ms())
+            };
+            let mut result = None;
+            let accepts = |verifier: &Verifier| {
+                let key =
+                    signer.as_ref().and_then(|signer| credentials(signer, &verifier.s3_secret_key(), true));
+                result.insert(check(key)).is_ok()
+            };
+            let proved = caller.prove(id, accepts).await;
+            let auth = result.unwrap_or_else(|| check(None))?;
+            return Ok(proved.map(|()| auth)?);
         }
         if caller.token().is_some() {
             return Ok(Authorization::unsigned(true));

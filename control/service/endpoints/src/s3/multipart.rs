@@ -14,6 +14,8 @@ use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::Instant;
+use velo_core::access::Charge;
+use velo_http_server::Caller;
 use velo_peers::refs::RefName;
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::now_ms;
@@ -24,9 +26,8 @@ use super::names::format_time;
 use super::node::S3Node;
 use super::parts::{Part, PartList, assemble, composite_checksum};
 use super::payload::Payload;
-use super::put::write_condition;
+use super::put::{admit, write_condition};
 use super::response::{document, element, header_map, quoted};
-use super::spool::temporary_file;
 use super::{NAMES_BUCKET, Request, metadata};
 use crate::uploads::{Attributes, OpenUploads, check_key, writable_name};
 
@@ -54,6 +55,8 @@ struct Upload {
     /// while its earlier version is read.
     end: AtomicU64,
     parts: Mutex<BTreeMap<u32, Part>>,
+    /// The quota of the received ranges.
+    charges: Mutex<Vec<Charge>>,
     /// Serialises attempts to complete or abort the upload.
     finishing: tokio::sync::Mutex<()>,
 }
@@ -127,9 +130,10 @@ impl MultipartUploads {
             created_ms: now_ms(),
             created: Instant::now(),
             last_used: Mutex::new(Instant::now()),
-            file: temporary_file(node.temporary_dir())?,
+            file: node.incoming().file()?,
             end: AtomicU64::new(0),
             parts: Mutex::default(),
+            charges: Mutex::default(),
             finishing: tokio::sync::Mutex::default(),
         };
         let mut random = [0; 16];
@@ -156,17 +160,27 @@ impl MultipartUploads {
     }
 
     /// Handles UploadPart.
-    pub(super) async fn upload_part(&self, request: &Request, payload: Payload) -> Result<Response, S3Error> {
+    pub(super) async fn upload_part(
+        &self,
+        node: &dyn S3Node,
+        caller: &Caller,
+        request: &Request,
+        payload: Payload,
+    ) -> Result<Response, S3Error> {
         let number = request.number("partNumber")?.filter(|number| (1..=MAX_PARTS).contains(number));
         let number =
             number.ok_or_else(|| S3Error::new(Code::InvalidArgument, "partNumber must be 1 to 10000"))?;
         let upload = self.find(request)?;
-        let offset = upload.end.fetch_add(payload.length(&request.headers)?, Ordering::Relaxed);
+        let size_bytes = payload.length(&request.headers)?;
+        let earlier_bytes = upload.end.load(Ordering::Relaxed);
+        let charge = admit(node, caller, &request.key, earlier_bytes..earlier_bytes + size_bytes).await?;
+        let offset = upload.end.fetch_add(size_bytes, Ordering::Relaxed);
         let payload = payload.with_checksum(upload.checksum.map(|(algorithm, _)| algorithm));
         let body = payload.receive((&upload.file, offset), &request.headers, Algorithm::Md5).await?;
         let checksum = header_map(body.checksum.as_ref().map(Checksum::header));
         let part = Part { offset, body, modified_ms: now_ms() };
         let etag = quoted(&part.etag());
+        upload.charges.lock().push(charge);
         // The upload may have ended meanwhile.
         self.find(request)?.parts.lock().insert(number, part);
         Ok((checksum, [(header::ETAG, etag)]).into_response())

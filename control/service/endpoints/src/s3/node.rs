@@ -1,11 +1,11 @@
 //! The interface between the S3 endpoint and the node.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use velo_core::velod::{Velod, VelodError};
 use velo_http_server::Node;
+use velo_http_server::incoming::Incoming;
 use velo_object::SizedBlob;
 use velo_origin_client::{Bucket, RemoteError};
 use velo_peers::payloads::SourceFile;
@@ -18,8 +18,8 @@ pub trait S3Node: Node {
     /// Returns the client that stores uploads.
     fn velod(&self) -> &Velod;
 
-    /// Returns the directory for the temporary files of uploads.
-    fn temporary_dir(&self) -> &Path;
+    /// Returns the space for unfinished uploads.
+    fn incoming(&self) -> &Incoming;
 
     /// Opens a bucket with the node's credentials. Returns `None` if it needs SSE-C or S3 Express.
     fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError>;

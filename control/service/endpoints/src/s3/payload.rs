@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
@@ -17,12 +17,13 @@ use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use velo_http_server::incoming::Incoming;
 use velo_origin_client::Element;
 
 use super::checksum::{Algorithm, Checksum};
 use super::error::{Code, S3Error};
 use super::signature::{Authorization, ChunkVerifier, UNSIGNED};
-use super::spool::{Spool, temporary_file};
+use super::spool::Spool;
 
 /// Prefix of `x-amz-content-sha256` for an `aws-chunked` body.
 const STREAMING_PREFIX: &str = "STREAMING-";
@@ -304,12 +305,16 @@ impl Payload {
         Ok(decoder.map(|decoder| decoder.trailers).unwrap_or_default())
     }
 
-    /// Receives and parses an XML document, through a temporary file in `folder`.
-    pub(super) async fn receive_xml(self, folder: &Path, headers: &HeaderMap) -> Result<Element, S3Error> {
+    /// Receives and parses an XML document, through a temporary file.
+    pub(super) async fn receive_xml(
+        self,
+        incoming: &Incoming,
+        headers: &HeaderMap,
+    ) -> Result<Element, S3Error> {
         if self.length(headers)? > MAX_XML_BYTES {
             return Err(S3Error::new(Code::EntityTooLarge, "an XML document is limited to 8 MiB"));
         }
-        let file = temporary_file(folder)?;
+        let file = incoming.file()?;
         let received = self.receive((&file, 0), headers, Algorithm::Sha256).await?;
         let mut xml = vec![0; received.size_bytes as usize];
         // The data is still in the page cache, so this read does not block.
@@ -335,7 +340,7 @@ mod tests {
         // Single bytes exercise every possible split of the input.
         let bytes = body.bytes().map(|byte| Ok::<_, std::io::Error>(Bytes::from(vec![byte])));
         let body = Body::from_stream(futures_util::stream::iter(bytes));
-        let file = temporary_file(&std::env::temp_dir()).expect("a file");
+        let file = Arc::new(tempfile::tempfile().expect("a file"));
         let received = Payload::new(auth, body)
             .receive((&file, 5), &headers.collect(), Algorithm::Md5)
             .await

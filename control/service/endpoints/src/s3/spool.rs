@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use velo_http_server::incoming::write_error;
 
 use super::checksum::{Algorithm, Hasher};
 use super::error::S3Error;
@@ -63,13 +64,4 @@ impl Spool {
         self.pending = async { task.await? }.boxed();
         Ok(())
     }
-}
-
-/// Creates an unnamed file, which disappears when it is closed.
-pub(super) fn temporary_file(folder: &std::path::Path) -> Result<Arc<File>, S3Error> {
-    tempfile::tempfile_in(folder).map(Arc::new).map_err(write_error)
-}
-
-fn write_error(error: io::Error) -> S3Error {
-    S3Error::internal(format!("cannot write a file in the data directory of the node: {error}"))
 }

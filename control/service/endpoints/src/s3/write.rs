@@ -120,6 +120,9 @@ impl Endpoint {
         if request.bucket != NAMES_BUCKET {
             return self.write_bucket(caller, request, operation, payload).await;
         }
+        if is_change || operation == Operation::CreateMultipart {
+            writable_name(&request.key).iter().try_for_each(|name| caller.require_mutable(name))?;
+        }
         let response = self.write_name(caller, request, operation, payload).await?;
         if let Some(name) = writable_name(&request.key).filter(|_| is_change) {
             caller.record_upload(&name);
@@ -137,13 +140,12 @@ impl Endpoint {
         let node = &*self.node;
         match operation {
             Operation::CreateBucket => Ok(StatusCode::OK.into_response()),
-            Operation::Put => put::put(node, request, payload).await,
-            Operation::Copy => copy::copy(self, request).await,
+            Operation::Put => put::put(node, caller, request, payload).await,
+            Operation::Copy => copy::copy(self, caller, request).await,
             Operation::CreateMultipart => self.multipart.create(node, request),
-            Operation::UploadPart => self.multipart.upload_part(request, payload).await,
+            Operation::UploadPart => self.multipart.upload_part(node, caller, request, payload).await,
             Operation::CompleteMultipart => {
-                let list =
-                    payload.into_part_list().receive_xml(node.temporary_dir(), &request.headers).await?;
+                let list = payload.into_part_list().receive_xml(node.incoming(), &request.headers).await?;
                 let (list, endpoint, request) = (PartList::parse(&list)?, self.clone(), request.clone());
                 let completion =
                     async move { endpoint.multipart.complete(&*endpoint.node, &request, &list).await };
@@ -154,7 +156,7 @@ impl Endpoint {
             Operation::ListUploads => self.multipart.list_uploads(request),
             Operation::Delete => delete::delete(node, request).await,
             Operation::DeleteMany => {
-                let list = payload.receive_xml(node.temporary_dir(), &request.headers).await?;
+                let list = payload.receive_xml(node.incoming(), &request.headers).await?;
                 delete::delete_many(node, caller, &list).await
             }
         }
@@ -170,10 +172,10 @@ impl Endpoint {
         let bucket = self.open_bucket(&request.bucket)?;
         let payload = match operation {
             Operation::CreateBucket => return forward::create_bucket(&bucket).await,
-            Operation::Copy => return copy::copy(self, request).await,
+            Operation::Copy => return copy::copy(self, caller, request).await,
             Operation::ListParts | Operation::ListUploads => return forward::read(&bucket, request).await,
             Operation::DeleteMany if caller.token().is_some() => {
-                let list = payload.receive_xml(self.node.temporary_dir(), &request.headers).await?;
+                let list = payload.receive_xml(self.node.incoming(), &request.headers).await?;
                 let (request, payload) = delete::checked_request(caller, request, &list)?;
                 return forward::write(self, &request, Some(payload)).await;
             }

@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use velo_core::access::{Files, Objects};
 use velo_core::names::Names;
 use velo_core::velod::Velod;
 use velo_http_server::ContentReader;
 use velo_object::{ObjectId, ObjectKind};
+use velo_peers::access::Scope;
 use velo_peers::refs::{Change, HISTORY, RefName, RefState, Refs, Value};
 use velo_peers::uploads::{Body, KeyState, Record, Timestamp, Version};
 use velo_runtime::keyed_lock::KeyedLock;
@@ -39,6 +41,17 @@ pub(super) struct Bases {
     pub(super) content: ContentReader,
     changing: KeyedLock,
     missing: Mutex<Vec<(ObjectId, Instant)>>,
+}
+
+impl Objects for Bases {
+    fn below(&self, prefix: &Scope) -> Files {
+        let journals = self.replica.storage.journals();
+        let selected = journals.iter().filter(|(name, _)| prefix.covers(name.as_str()));
+        selected
+            .flat_map(|(_, journal)| journal.objects_from(""))
+            .filter_map(|record| Some(record.object()?.1))
+            .collect()
+    }
 }
 
 impl Bases {

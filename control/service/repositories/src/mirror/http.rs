@@ -30,8 +30,9 @@ const MAX_REPLY_BYTES: u32 = 128 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bytes that all such responses may take.
-static BUDGET: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(4 * MAX_REPLY_BYTES as usize)));
+static BUDGET: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
+    Arc::new(Semaphore::new(velo_runtime::host::Budget::Service.bytes(4 * MAX_REPLY_BYTES as usize)))
+});
 
 /// A request for a resource of a repository.
 pub struct ForgeRequest<'a> {

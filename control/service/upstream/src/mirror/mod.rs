@@ -80,12 +80,12 @@ impl Mirror {
             peers: peers.clone(),
             imports: Arc::clone(&imports),
             grants: grants.clone(),
-            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            budget: Arc::new(Semaphore::new(velo_runtime::host::Budget::Service.bytes(BUDGET_BYTES))),
         };
         Arc::new(Self {
             content: Arc::new(ContentReader::new(peers.velod.clone(), transfers)),
             revalidator: Revalidator::new(upstream),
-            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            budget: Arc::new(Semaphore::new(velo_runtime::host::Budget::Service.bytes(BUDGET_BYTES))),
             servers_without_head: Mutex::default(),
             unstorable: Mutex::default(),
             peers,

@@ -16,6 +16,7 @@ use velo_api::client::Client;
 use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES, routes};
 use velo_context::exit::Failure;
 use velo_context::job::Limits;
+use velo_context::retry::Retry;
 use velo_files::cores::{Buffers, parallel_map};
 
 use velo_object::{
@@ -24,7 +25,6 @@ use velo_object::{
 };
 
 use super::local_pieces::LocalPieces;
-use crate::retry::Retry;
 
 /// The number of pieces in one request.
 const PIECES_PER_REQUEST: u64 = 32;

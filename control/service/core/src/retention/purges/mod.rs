@@ -3,6 +3,7 @@
 //! | part | task |
 //! |---|---|
 //! | `plan` | asks all members for the content and its users, removes the name, and issues the order |
+//! | `team` | limits the purge of a team to what nobody else uses |
 //! | `log`, `progress` | the orders, and their remainder on this node |
 //! | `writes`, `claims` | order the writes of names against purges |
 //! | `search`, `pins`, `scope` | find the content and its users on this node |
@@ -24,6 +25,7 @@ mod scope;
 mod search;
 mod status;
 mod survey;
+mod team;
 mod upkeep;
 mod writes;
 
@@ -44,6 +46,7 @@ pub use self::context::PurgeUploads;
 use self::log::Log;
 pub use self::plan::{PurgeError, PurgePlan, PurgeSubject};
 use self::progress::{Ledger, Stage};
+pub use self::team::Team;
 pub use self::writes::WriteGuard;
 use self::writes::{Write, Writes};
 use super::history::History;
@@ -118,8 +121,14 @@ impl Purges {
     /// # Errors
     /// The name is unknown, other names keep all of the content, or it exceeds the limits of a purge.
     #[boxed]
-    pub async fn plan(&self, what: &str, subject: PurgeSubject, dry_run: bool) -> Result<PurgePlan, Failure> {
-        plan::prepare(&self.context, what, subject, !dry_run).await
+    pub async fn plan(
+        &self,
+        what: &str,
+        subject: PurgeSubject,
+        team: Option<&Team>,
+        dry_run: bool,
+    ) -> Result<PurgePlan, Failure> {
+        plan::prepare(&self.context, what, subject, team, !dry_run).await
     }
 
     /// Asks all members what a purge would do.
@@ -137,10 +146,10 @@ impl Purges {
         plan::issue(&self.context, plan).await
     }
 
-    /// Returns the state of one purge, or of the last ones. The newest is first.
+    /// Returns the state of the last purges whose number and subject are selected. The newest is first.
     #[boxed]
-    pub async fn status(&self, only: Option<u64>) -> Vec<PurgeView> {
-        status::collect(&self.context, only).await
+    pub async fn status(&self, is_selected: &(dyn Fn(u64, &str) -> bool + Sync)) -> Vec<PurgeView> {
+        status::collect(&self.context, is_selected).await
     }
 
     /// Keeps purges from erasing content while the caller points a name to it.

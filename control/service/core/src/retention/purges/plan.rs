@@ -13,6 +13,7 @@ use velo_runtime::now_ms;
 
 use super::context::{CONCURRENT_QUERIES, Context, SEARCH_TIMEOUT};
 use super::search::{self, Deltas};
+use super::team::Team;
 use crate::names::ChangeError;
 use crate::table::TableError;
 
@@ -52,6 +53,8 @@ pub struct PurgePlan {
     pub ids: BTreeSet<ObjectId>,
     /// The other names that keep some versions.
     pub spared_for: BTreeSet<RefName>,
+    /// The versions of a team that stay, because others use them too.
+    pub foreign: BTreeSet<ObjectId>,
     /// The versions of other names that are erased with it.
     pub equal_versions: BTreeSet<String>,
     /// Whether the origin has some of the content, or cannot be checked.
@@ -176,6 +179,7 @@ pub(super) async fn prepare(
     context: &Context,
     what: &str,
     subject: PurgeSubject,
+    team: Option<&Team>,
     fence: bool,
 ) -> Result<PurgePlan, Failure> {
     let mut plan = PurgePlan {
@@ -201,8 +205,9 @@ pub(super) async fn prepare(
         }
         PurgeSubject::Content(id, name) => {
             // This includes the names of deltas.
-            if let Some(state) = context.names.refs().iter_live().find(|state| state.current.id() == Some(id))
-            {
+            if let Some(state) = context.names.refs().iter_live().find(|state| {
+                state.current.id() == Some(id) && team.is_none_or(|team| team.owns(state.name()))
+            }) {
                 return Err(conflict(&plan.order, &Use::new(state.name(), id, Relation::Current)));
             }
             remains.ids.insert(id);
@@ -224,6 +229,14 @@ pub(super) async fn prepare(
         plan.order.inferred = deltas.ancestors(&remains.ids, &users.foreign_to(name));
     }
     plan.ids = &remains.ids | &plan.order.inferred;
+    if let Some(team) = team {
+        let foreign = team.foreign(context, &users);
+        plan.foreign = &foreign & &remains.ids;
+        plan.order.spared = &foreign & &plan.ids;
+        plan.ids = &plan.ids - &foreign;
+        // A pin without a name may be anybody's.
+        plan.order.inferred.clone_from(&plan.ids);
+    }
     plan.apply_users(&users)?;
     list_files(context, &mut plan, &deltas, remains.objects).await?;
 

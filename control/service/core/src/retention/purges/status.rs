@@ -29,10 +29,17 @@ pub(super) async fn preview(context: &Context, order: &Order) -> PurgeView {
     view(context, None, order, outcomes.into_iter().filter_map(planned).collect())
 }
 
-/// Returns the state of one purge, or of the last ones. The newest is first.
-pub(super) async fn collect(context: &Context, only: Option<u64>) -> Vec<PurgeView> {
-    let selected =
-        context.log.all().into_iter().rev().filter(|(number, _)| only.is_none_or(|only| only == *number));
+/// Implements [`super::Purges::status`].
+pub(super) async fn collect(
+    context: &Context,
+    is_selected: &(dyn Fn(u64, &str) -> bool + Sync),
+) -> Vec<PurgeView> {
+    let selected = context
+        .log
+        .all()
+        .into_iter()
+        .rev()
+        .filter(|(number, order)| is_selected(*number, &order.purge.subject));
     let orders = Vec::from_iter(selected.take(MAX_LISTED_PURGES));
     let numbers = Vec::from_iter(orders.iter().map(|(number, _)| *number));
     let own = eraser::outcomes(context, &numbers).await.unwrap_or_default();
@@ -144,6 +151,7 @@ fn view(context: &Context, number: Option<u64>, order: &Order, mut reports: Repo
         number,
         what: order.purge.subject.clone(),
         started_ms: number.and(Some(order.started_ms)),
+        restricted: false,
         nodes,
     }
 }

@@ -89,7 +89,8 @@ async fn unpublish(context: &Context, number: u64, progress: &Progress) -> bool 
         return true;
     }
     let has_dependents = links.iter().any(|link| !link.is_companion() && !is_purged(link.target));
-    let mut nodes = status::collect(context, Some(number)).await.into_iter().flat_map(|view| view.nodes);
+    let mut nodes =
+        status::collect(context, &|other, _| other == number).await.into_iter().flat_map(|view| view.nodes);
     if nodes
         .any(|node| node.state == PurgeState::Pending || has_dependents && node.state != PurgeState::Erased)
     {

@@ -28,6 +28,11 @@ const PART_BYTES: u64 = 8 << 20;
 /// The number of parts of that size that all uploads of a small host have in memory.
 pub(super) const CONCURRENT_PARTS: usize = 24;
 
+/// Returns the number of parts that fit the memory.
+fn max_parts() -> usize {
+    host::Budget::Upstream.count(host::scaled(CONCURRENT_PARTS), PART_BYTES)
+}
+
 fn part_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(MAX_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
 }
@@ -144,7 +149,7 @@ impl Uploads {
             base,
             started: Arc::default(),
             spare: Mutex::default(),
-            memory: Arc::new(Semaphore::new(host::scaled(CONCURRENT_PARTS))),
+            memory: Arc::new(Semaphore::new(max_parts())),
         }
     }
 
@@ -242,7 +247,7 @@ impl Uploads {
         done_bytes: &AtomicU64,
     ) -> Result<Vec<String>, OriginError> {
         let size = part_bytes(content.size);
-        let permits = size.div_ceil(PART_BYTES).min(CONCURRENT_PARTS as u64) as u32;
+        let permits = size.div_ceil(PART_BYTES).min(max_parts() as u64) as u32;
         let parts = futures_util::stream::try_unfold(content, |mut content| async move {
             let memory = Arc::clone(&self.memory)
                 .acquire_many_owned(if content.position < content.size { permits } else { 0 })

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
+use velo_http_server::content::{COPY_BYTES, read_start};
 use velo_http_server::reader::OpenBlob;
 use velo_http_server::sendfile::SendfileQueue;
 use velo_object::PIECE_BYTES;
@@ -65,12 +66,8 @@ impl XorbStream {
             {
                 return Ok(placeholder);
             }
-            let file = Arc::clone(file);
-            let read = velo_runtime::spawn_blocking(move || {
-                let mut piece = vec![0; usize::try_from(end - range.start).unwrap_or(0)];
-                file.read_exact_at(&mut piece, at).map(|()| Bytes::from(piece))
-            });
-            self.buffered = (range.start, read.await.map_err(io::Error::other)??);
+            let chunks = read_start(Arc::clone(file), at..offset + end, COPY_BYTES.max(bytes)).await?;
+            self.buffered = (range.start, chunks.into());
         }
         self.buffered(&range).ok_or_else(|| io::Error::other("a chunk spans two pieces"))
     }

@@ -1,46 +1,31 @@
-//! The caller of a request: its access token, the check of its rights, and its line in the audit log.
+//! The caller of a request: its access token, the check of its rights, its share of the node, and its line in the audit log.
 //!
 //! [`identify`] wraps every port. It takes an access token out of the request, so that no handler can pass one on to an
 //! upstream server. It refuses a token that is not valid, and ends the bodies of a request when its token ends. A caller
 //! without a token has no limits here: the port admits it by its own keys and settings.
 
-use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, ready};
+mod body;
+mod credentials;
+mod middleware;
+mod share;
 
-use axum::Router;
-use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
+use std::sync::{Arc, OnceLock};
+
+use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use hyper::body::{Frame, SizeHint};
+use axum::http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
-use prometheus::IntCounter;
-use velo_core::Core;
 use velo_core::access::Access;
 use velo_core::audit::{Event, Kind};
-use velo_peers::access::{Right, Secret, Token, TokenId, Validity};
-use velo_runtime::boxed;
+use velo_peers::access::{Right, Secret, Token, TokenId};
+use velo_peers::refs::RefName;
 
+pub use self::middleware::{Port, identify};
+use super::connection::InUse;
 use super::error::ApiError;
-use super::peer::{ConnectionAddresses, UnixPeer, user_name};
-
-const MAX_FORWARDED_CHARS: usize = 128;
-
-/// The properties of a port.
-#[derive(Clone, Copy)]
-pub struct Port {
-    /// The name in the audit log.
-    pub name: &'static str,
-    /// The paths that ignore tokens.
-    pub public_paths: &'static [&'static str],
-    /// Formats a refusal for the port's clients.
-    pub format_error: fn(ApiError) -> Response,
-}
+use super::fair::Lease;
+use super::gate::Gate;
+use super::peer::{ConnectionAddresses, LocalUser, user_name};
 
 /// The facts that handlers add for the audit log.
 struct Notes {
@@ -50,10 +35,28 @@ struct Notes {
     /// The request's path without its secrets.
     request: String,
     is_unauthenticated: bool,
+    is_throttled: bool,
+    /// The subject of a job's token.
+    subject: Option<String>,
+}
+
+/// A caller with a token.
+struct Identity {
+    id: TokenId,
+    /// With the previous secret, it expires at the end of the overlap.
+    token: Arc<Token>,
+    team: TokenId,
+    has_previous_secret: bool,
 }
 
 struct Visit {
-    access: Arc<Access>,
+    gate: Arc<Gate>,
+    connection: Option<InUse>,
+    /// The declared size of the request's body.
+    body_bytes: Option<u64>,
+    memory: Mutex<Option<Lease>>,
+    /// The disk space for the rest of the request's body.
+    space: Mutex<Option<Lease>>,
     port: &'static str,
     addresses: Option<ConnectionAddresses>,
     unix_user: Option<u32>,
@@ -61,8 +64,8 @@ struct Visit {
     forwarded_for: Option<String>,
     /// The header from which the token was taken.
     authorization: Option<HeaderValue>,
-    token: OnceLock<(TokenId, Arc<Token>)>,
-    user: OnceLock<Option<String>>,
+    identity: OnceLock<Identity>,
+    user: Arc<LocalUser>,
     notes: Mutex<Notes>,
 }
 
@@ -83,47 +86,22 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 impl Caller {
     /// Returns the tokens, authors and settings of the node.
     pub fn access(&self) -> &Access {
-        &self.0.access
+        &self.0.gate.access
     }
 
     /// Returns the id of the caller's token.
     pub fn token_id(&self) -> Option<TokenId> {
-        self.0.token.get().map(|(id, _)| *id)
+        self.0.identity.get().map(|identity| identity.id)
     }
 
     /// Returns the caller's token.
     pub fn token(&self) -> Option<&Arc<Token>> {
-        self.0.token.get().map(|(_, token)| token)
+        self.0.identity.get().map(|identity| &identity.token)
     }
 
     /// Returns the header that contained the token, for a response to the caller itself.
     pub fn authorization(&self) -> Option<&HeaderValue> {
         self.0.authorization.as_ref()
-    }
-
-    /// Makes this the caller with a token whose possession it has proved. Fails if the token has ended.
-    #[boxed]
-    pub async fn assume(&self, id: TokenId) -> Result<(), ApiError> {
-        let (token, validity) = self.access().tokens.find(id).await.ok_or_else(|| self.unknown_token())?;
-        let (_, token) = self.0.token.get_or_init(|| (id, Arc::new(token)));
-        let state = match validity {
-            Validity::Valid => return Ok(()),
-            Validity::Expired => "has expired",
-            Validity::Revoked => "was revoked",
-        };
-        let reason = format!("the token `{}` {state}: ask for a new one", token.label);
-        Err(self.error(StatusCode::UNAUTHORIZED, reason))
-    }
-
-    fn unknown_token(&self) -> ApiError {
-        let reason = "this cluster has no such access token: check the token and the server's address";
-        self.error(StatusCode::UNAUTHORIZED, reason.to_owned())
-    }
-
-    async fn authenticate(&self, secret: &Secret) -> Result<(), ApiError> {
-        let found = self.access().tokens.find(secret.id()).await;
-        found.filter(|(token, _)| token.verifier.accepts(secret)).ok_or_else(|| self.unknown_token())?;
-        self.assume(secret.id()).await
     }
 
     /// Returns whether the caller has a right on a name or URL.
@@ -143,6 +121,21 @@ impl Caller {
         }
         let shown = if subject.contains("://") { velo_api::redact_url(subject) } else { subject.to_owned() };
         Err(self.refuse(format!("{right} `{shown}`")))
+    }
+
+    /// Fails if a name is immutable. That holds for every caller.
+    pub fn require_mutable(&self, name: &RefName) -> Result<(), ApiError> {
+        let Some(prefix) = self.access().prefixes.immutable_prefix(name) else { return Ok(()) };
+        let reason = format!(
+            "`{name}` is below the immutable prefix `{prefix}`, where `velo put` and `velo ref set` can only create names: use a new name"
+        );
+        Err(ApiError::new(StatusCode::CONFLICT, "immutable", reason))
+    }
+
+    /// Returns the value of `X-Forwarded-For` for a node to which the request is passed on.
+    pub(crate) fn forwarded_for(&self) -> String {
+        let address = self.0.addresses.map(|addresses| addresses.peer.ip().to_canonical().to_string());
+        Vec::from_iter(self.0.forwarded_for.clone().into_iter().chain(address)).join(", ")
     }
 
     /// Returns the refusal of an action, such as "read `x`".
@@ -172,7 +165,7 @@ impl Caller {
 
     /// Records the caller as an author of a name that it has changed by S3. The first such request for each version counts as
     /// a change in the audit log.
-    pub fn record_upload(&self, name: &velo_peers::refs::RefName) {
+    pub fn record_upload(&self, name: &RefName) {
         if let Some(version) = self.access().authors.record_upload(name, self.who()) {
             self.log_as(Kind::Change);
             self.add_detail(format_args!("changes {name} for version {version}"));
@@ -203,7 +196,7 @@ impl Caller {
 
     fn user(&self) -> Option<&String> {
         let find = || self.0.unix_user.or_else(|| self.0.addresses?.user_id()).map(user_name);
-        self.0.user.get_or_init(find).as_ref()
+        self.0.user.0.get_or_init(find).as_ref()
     }
 
     /// Describes the caller for people.
@@ -230,6 +223,13 @@ impl Caller {
         let event = Event {
             token: self.token().map(|token| token.label.clone()),
             token_id: self.token_id().map(|id| id.to_string()),
+            team: self
+                .0
+                .identity
+                .get()
+                .filter(|identity| identity.team != identity.id)
+                .map(|identity| identity.team.to_string()),
+            subject: notes.subject.take(),
             key: notes.key,
             user: self.user().cloned(),
             address: self.0.addresses.map(|addresses| addresses.peer.ip().to_canonical()),
@@ -242,101 +242,4 @@ impl Caller {
         };
         audit.record(kind, event);
     }
-}
-
-/// Writes a request's line when it is dropped, so that a client cannot hide a change by disconnecting.
-struct PendingLine {
-    caller: Caller,
-    status: Option<StatusCode>,
-}
-
-impl Drop for PendingLine {
-    fn drop(&mut self) {
-        self.caller.write_line(self.status);
-    }
-}
-
-/// A body that fails once the caller's token has ended.
-struct GuardedBody {
-    body: Body,
-    caller: Caller,
-}
-
-impl HttpBody for GuardedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Self { body, caller } = self.get_mut();
-        let frame = ready!(Pin::new(body).poll_frame(context));
-        let has_ended =
-            frame.is_some() && caller.token_id().is_some_and(|id| !caller.access().tokens.is_valid(id));
-        Poll::Ready(if has_ended { Some(Err(axum::Error::new("the token has ended"))) } else { frame })
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// Finds an access token in a header of any scheme, also as the user or password of `Basic`.
-fn find_secret(authorization: &HeaderValue) -> Option<Secret> {
-    let text = String::from_utf8_lossy(authorization.as_bytes());
-    let decoded = || BASE64_STANDARD.decode(text.split_whitespace().nth(1)?).ok();
-    Secret::find(&text).or_else(|| Secret::find(&String::from_utf8_lossy(&decoded()?)))
-}
-
-/// Gives the handlers of a port their [`Caller`], and logs its requests.
-pub fn identify(router: Router, core: &Core, port: Port) -> Router {
-    router.layer(from_fn_with_state(
-        (Arc::clone(&core.access), core.metrics.http_refused.clone(), port),
-        handle,
-    ))
-}
-
-async fn handle(
-    State((access, refused, port)): State<(Arc<Access>, IntCounter, Port)>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let secret = request.headers().get_all(header::AUTHORIZATION).iter().find_map(find_secret);
-    let (kind, text) = (Kind::Read, format!("{} {}", request.method(), request.uri().path()));
-    let caller = Caller(Arc::new(Visit {
-        access,
-        port: port.name,
-        addresses: request.extensions().get().copied(),
-        unix_user: request.extensions().get::<ConnectInfo<UnixPeer>>().and_then(|peer| peer.0.0),
-        forwarded_for: request.headers().get("x-forwarded-for").map(|value| {
-            String::from_utf8_lossy(value.as_bytes()).chars().take(MAX_FORWARDED_CHARS).collect()
-        }),
-        authorization: secret.as_ref().and_then(|_| request.headers_mut().remove(header::AUTHORIZATION)),
-        token: OnceLock::new(),
-        user: OnceLock::new(),
-        notes: Mutex::new(Notes { kind, key: None, detail: None, request: text, is_unauthenticated: false }),
-    }));
-    let mut line = PendingLine { caller: caller.clone(), status: None };
-    let authenticated = match secret.filter(|_| !port.public_paths.contains(&request.uri().path())) {
-        Some(secret) => caller.authenticate(&secret).await,
-        None => Ok(()),
-    };
-    let guard = |body| Body::new(GuardedBody { body, caller: caller.clone() });
-    let response = match authenticated {
-        Ok(()) => {
-            request.extensions_mut().insert(caller.clone());
-            next.run(request.map(guard)).await
-        }
-        Err(error) => {
-            refused.inc();
-            (port.format_error)(error)
-        }
-    };
-    line.status = Some(response.status());
-    if caller.token().is_some() && response.status().is_success() { response.map(guard) } else { response }
 }

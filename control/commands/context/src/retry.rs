@@ -1,10 +1,14 @@
-//! Repeats the requests to a node on another host while it is unreachable.
+//! Repeats the requests to a node on another host while it is unreachable or overloaded.
 
 use std::time::{Duration, Instant};
 
 use velo_api::client::ClientError;
-use velo_context::interrupt::Interrupt;
 use velo_pacing::Backoff;
+
+use crate::interrupt::Interrupt;
+
+/// The least time for which an overloaded server is asked again.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The failures in a row of one transfer.
 pub struct Retry<'a> {
@@ -30,15 +34,20 @@ impl<'a> Retry<'a> {
     /// Waits before the next attempt. Returns the error if another attempt is pointless.
     pub fn after(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
         self.interrupt.check()?;
-        // The node reports `not_found` while no member has the content, and `conflict` after a lost response.
-        let is_transient = matches!(
-            error.downcast_ref().and_then(ClientError::code),
-            Some("unreachable" | "unavailable" | "timed_out" | "limit" | "not_found" | "conflict")
-        );
-        if !is_transient || self.first_failure.get_or_insert_with(Instant::now).elapsed() >= self.timeout {
+        let (timeout, pause) = match error.downcast_ref::<ClientError>().map(|error| (error, error.code())) {
+            Some((ClientError::Busy(_, pause), _)) => (self.timeout.max(BUSY_TIMEOUT), *pause),
+            Some((ClientError::NodeLost(_), _)) => return Err(error),
+            // The node reports `not_found` while no member has the content, and `conflict` after a lost response.
+            Some((
+                _,
+                Some("unreachable" | "unavailable" | "timed_out" | "limit" | "not_found" | "conflict"),
+            )) => (self.timeout, Duration::ZERO),
+            _ => return Err(error),
+        };
+        if self.first_failure.get_or_insert_with(Instant::now).elapsed().saturating_add(pause) >= timeout {
             return Err(error);
         }
-        self.interrupt.sleep(self.backoff.next_delay());
+        self.interrupt.sleep(pause + self.backoff.next_delay());
         self.interrupt.check()
     }
 

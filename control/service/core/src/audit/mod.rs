@@ -1,7 +1,10 @@
 //! The audit log: one JSON line for each change, refusal and, optionally, read.
 //!
 //! Each [`Kind`] has its own files and its own share of `audit.size`, so that a flood of refusals or uploads cannot
-//! displace a change. A full `KIND.jsonl` replaces `KIND.1.jsonl`. A line that cannot be written does not fail its request.
+//! displace a change. A full `KIND.jsonl` replaces `KIND.1.jsonl`. The changes and uploads of the replaced file move
+//! to `KIND.kept.jsonl` (`kept.rs`). A line that cannot be written does not fail its request.
+
+mod kept;
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
@@ -16,9 +19,8 @@ use velo_peers::access::Secret;
 
 /// Maximum length of a text in a line, in characters.
 const MAX_TEXT_CHARS: usize = 1024;
-/// The number of kinds, and of the files of each.
+/// The number of kinds.
 const KINDS: usize = 4;
-const GENERATIONS: u64 = 2;
 
 /// The file that an event belongs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,11 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Whether its lines must be complete, and must survive those of other callers.
+    fn is_protected(self) -> bool {
+        matches!(self, Self::Change | Self::Upload)
+    }
+
     fn file_stem(self) -> &'static str {
         match self {
             Self::Change => "changes",
@@ -45,7 +52,7 @@ impl Kind {
 }
 
 /// The content of a line.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct Event {
     /// The label of the caller's token.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,6 +60,12 @@ pub struct Event {
     /// The id of that token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_id: Option<String>,
+    /// The id of the first token that has created it, unless that administers all names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub team: Option<String>,
+    /// The subject of a job's OpenID Connect token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
     /// The setting or file whose secret the caller has presented.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<&'static str>,
@@ -111,11 +124,25 @@ impl Audit {
         kind != Kind::Read || self.settings.reads
     }
 
-    /// Appends a line.
+    /// Appends a line. The long detail of a change continues in further lines.
     pub fn record(&self, kind: Kind, mut event: Event) {
-        for text in [&mut event.request].into_iter().chain(&mut event.detail) {
-            *text = Secret::redact(text).chars().take(MAX_TEXT_CHARS).collect();
+        event.request = Secret::redact(&event.request).chars().take(MAX_TEXT_CHARS).collect();
+        let detail = event.detail.take().map(|text| Secret::redact(&text));
+        let mut rest = detail.as_deref();
+        while let Some(text) = rest
+            && let Some((limit, _)) = text.char_indices().nth(MAX_TEXT_CHARS)
+        {
+            let (part, next) = text.split_at(text[..limit].rfind(", ").map_or(limit, |comma| comma + 2));
+            self.write_line(kind, Event { detail: Some(part.to_owned()), ..event.clone() });
+            if !kind.is_protected() {
+                return;
+            }
+            rest = Some(next);
         }
+        self.write_line(kind, Event { detail: rest.map(str::to_owned), ..event });
+    }
+
+    fn write_line(&self, kind: Kind, event: Event) {
         let mut output = self.outputs[kind as usize].lock();
         let now = UNIX_EPOCH + Duration::from_millis(velo_runtime::now_ms());
         let time = humantime::format_rfc3339_millis(now).to_string();
@@ -142,7 +169,15 @@ impl Audit {
         let is_current = |file: &File| Some(file.metadata().ok()?.ino() == path.metadata().ok()?.ino());
         let mut file = open.take().filter(|file| is_current(file) == Some(true)).map_or_else(reopen, Ok)?;
         let mut size_bytes = file.metadata()?.len();
-        if size_bytes + line.len() as u64 > self.settings.size.0 / KINDS as u64 / GENERATIONS {
+        let max_bytes = self.settings.size.0 / KINDS as u64 / if kind.is_protected() { 3 } else { 2 };
+        if size_bytes + line.len() as u64 > max_bytes {
+            // After a failure, as on a full disk, new lines matter more than old ones.
+            if kind.is_protected()
+                && let Err(error) =
+                    kept::add(&path.with_extension("kept.jsonl"), &path.with_extension("1.jsonl"), max_bytes)
+            {
+                tracing::error!(%error, "cannot keep the older lines of the audit log");
+            }
             std::fs::rename(&path, path.with_extension("1.jsonl"))?;
             (file, size_bytes) = (reopen()?, 0);
         }
@@ -156,6 +191,31 @@ impl Audit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_team_displaces_only_its_own_changes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let audit = Audit::new(
+            dir.path().into(),
+            "n".into(),
+            velo_config::Audit { size: velo_config::Bytes(1 << 20), reads: false },
+        );
+        let keys = Vec::from_iter((0..1000).map(|key| format!("key-{key}.bin")));
+        audit.record(
+            Kind::Change,
+            Event { token_id: Some("a".into()), detail: Some(keys.join(", ")), ..Event::default() },
+        );
+        for token in 0..10_000 {
+            audit.record(
+                Kind::Change,
+                Event { team: Some("b".into()), token_id: Some(token.to_string()), ..Event::default() },
+            );
+        }
+        let files = dir.path().read_dir().expect("a directory").flatten();
+        let log: String = files.map(|file| std::fs::read_to_string(file.path()).expect("text")).collect();
+        assert!(keys.iter().all(|key| log.contains(key)) && log.contains("\"9999\""));
+        assert!(log.len() <= 1 << 18 && !log.contains("\"5000\""));
+    }
 
     #[test]
     fn refusals_stay_bounded_and_displace_no_change() {

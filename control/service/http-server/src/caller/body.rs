@@ -1,0 +1,101 @@
+//! The bodies of a caller's request and response.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use futures_util::future::BoxFuture;
+use hyper::body::{Frame, SizeHint};
+use tokio::sync::Semaphore;
+
+use super::Caller;
+use crate::fair::Lease;
+
+/// The longest wait for a turn. A body that nobody polls could hold one.
+const TURN_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Lets all tasks run that are ready. Each party has equally many among them, however many connections it has, so busy
+/// processors are shared equally. Idle ones delay nothing.
+async fn wait_for_turn(turns: Arc<Semaphore>) {
+    let _turn = tokio::time::timeout(TURN_TIMEOUT, turns.acquire()).await;
+    tokio::task::yield_now().await;
+}
+
+/// A chunk that keeps the request's memory reserved until it is sent, which may be long after the body's end.
+struct Unsent {
+    bytes: Bytes,
+    _caller: Caller,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Direction {
+    Request,
+    Response,
+}
+
+/// A body that takes turns with those of other parties, and fails once the caller's token has ended.
+struct GuardedBody {
+    body: Body,
+    caller: Caller,
+    direction: Direction,
+    turn: Option<BoxFuture<'static, ()>>,
+}
+
+pub(super) fn guard(body: Body, caller: &Caller, direction: Direction) -> Body {
+    Body::new(GuardedBody { body, caller: caller.clone(), direction, turn: None })
+}
+
+impl HttpBody for GuardedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let Self { body, caller, direction, turn } = self.get_mut();
+        if let Some(waiting) = turn {
+            ready!(waiting.as_mut().poll(context));
+            *turn = None;
+        }
+        let Some(frame) = ready!(Pin::new(body).poll_frame(context)?) else { return Poll::Ready(None) };
+        if caller.has_ended() {
+            return Poll::Ready(Some(Err(axum::Error::new("the token has ended"))));
+        }
+        let visit = &caller.0;
+        visit.connection.iter().for_each(|connection| connection.0.record_progress());
+        *turn = visit
+            .memory
+            .lock()
+            .as_ref()
+            .and_then(Lease::turns)
+            .map(|turns| Box::pin(wait_for_turn(turns)) as _);
+        Poll::Ready(Some(Ok(frame.map_data(|bytes| match direction {
+            Direction::Request => {
+                visit
+                    .space
+                    .lock()
+                    .iter()
+                    .for_each(|space| space.resize(|rest| rest.saturating_sub(bytes.len() as u64)));
+                bytes
+            }
+            Direction::Response => Bytes::from_owner(Unsent { bytes, _caller: caller.clone() }),
+        }))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,106 @@
+//! OpenID Connect tokens with the claims of GitHub and GitLab. `tests/oidc` has those of a real Kubernetes.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::time::UNIX_EPOCH;
+
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use serde_json::{Value, json};
+use velo_tests::{Cluster, text};
+
+use super::laptop::Laptop;
+use super::{Upstream, call, write_model};
+
+/// Serves one document that is both the discovery document and the key set. Returns the issuer.
+fn serve(key: &Ed25519KeyPair) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    let keys = json!([{ "kty": "future" }, { "kty": "OKP", "crv": "Ed25519", "kid": "1", "x": BASE64.encode(key.public_key()) }]);
+    let document = json!({ "issuer": url, "jwks_uri": url, "keys": keys });
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{document}");
+        }
+    });
+    url
+}
+
+fn sign(key: &Ed25519KeyPair, algorithm: &str, claims: &Value) -> String {
+    let message = [&json!({ "alg": algorithm, "kid": "1" }), claims]
+        .map(|part| BASE64.encode(part.to_string()))
+        .join(".");
+    format!("{message}.{}", BASE64.encode(key.sign(message.as_bytes())))
+}
+
+#[test]
+fn a_job_gets_the_rights_of_its_closest_mapping_and_others_get_none() {
+    let [key, stranger] = [1, 2].map(|seed| Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("a key"));
+    let issuer = serve(&key);
+    let upstream = Upstream::start();
+    let cluster = Cluster::start_with(1, &upstream.settings(true));
+    let node = &cluster.nodes[0];
+    let trust = |arguments: &str| {
+        let line = format!("token trust --issuer {issuer} --audience velo {arguments}");
+        node.run(&Vec::from_iter(line.split(' '))).status.success()
+    };
+    assert!(
+        trust("tags --repository acme/m --claim ref=refs/tags/* --write a")
+            && trust("all --repository acme/m --read a")
+    );
+    assert!(
+        !trust("x --claim ref=main --read a")
+            && !trust("x --subject * --read a")
+            && !trust("x --subject s --administer a")
+    );
+
+    let now = UNIX_EPOCH.elapsed().expect("a time").as_secs();
+    let claims = |changes: Value| {
+        let mut claims = json!({ "iss": issuer, "aud": ["x", "velo"], "exp": now + 3600, "sub": "job-7", "repository": "acme/m" });
+        claims.as_object_mut().expect("an object").extend(changes.as_object().expect("an object").clone());
+        claims
+    };
+    let file = cluster.path("token");
+    let server = format!("http://{}", node.http().expect("an address"));
+    let job = Laptop::new(
+        &cluster,
+        vec![("VELO_SERVER", server), ("VELO_ACCESS_TOKEN_FILE", text(&file).to_owned())],
+    );
+    let issue =
+        |changes| std::fs::write(&file, sign(&key, "EdDSA", &claims(changes)) + "\r\n").expect("written");
+    let model = write_model(&cluster, "model", 1);
+    let put = ["put", text(&model), "--name", "a/m"];
+    issue(json!({ "ref": "refs/tags/v1" }));
+    job.json(&put);
+    assert!(
+        std::fs::read_to_string(node.dir.join("data/audit/changes.jsonl")).expect("a log").contains("job-7")
+    );
+    issue(json!({ "repository": null, "project_path": "acme/m" }));
+    job.json(&["stat", "a/m"]);
+    job.fails(&put, 1, "may not write");
+    for (changes, words) in [
+        (json!({ "repository": "acme/m2" }), "gives no rights"),
+        (json!({ "aud": "vault" }), "does not trust"),
+        (json!({ "iss": "https://other.example" }), "does not trust"),
+        (json!({ "exp": now - 600 }), "has expired"),
+        (json!({ "exp": null }), "no expiry"),
+        (json!({ "nbf": now + 3000 }), "not valid yet"),
+    ] {
+        issue(changes);
+        job.fails(&["ref", "ls"], 1, words);
+    }
+    for (key, algorithm) in [(&stranger, "EdDSA"), (&key, "none"), (&key, "HS256"), (&key, "RS256")] {
+        assert_eq!(call(node.http(), &sign(key, algorithm, &claims(json!({}))), "GET /v1/refs", "").0, 401);
+    }
+    for (audience, reaches_upstream) in [("velo", false), ("hub", true)] {
+        let token = sign(&key, "EdDSA", &claims(json!({ "aud": audience })));
+        call(node.hub(), &token, "GET /api/models/org/model", "");
+        assert_eq!(upstream.take().contains(&token), reaches_upstream);
+    }
+    assert_eq!(node.json(&["token", "ls", "--all"])["tokens"].as_array().map(Vec::len), Some(2));
+    node.ok(&["token", "revoke", "all"]);
+    issue(json!({}));
+    job.fails(&["ref", "ls"], 1, "was revoked");
+}

@@ -1,0 +1,137 @@
+//! Quotas, immutable names, and teams that remove their own content.
+
+use serde_json::json;
+use velo_tests::bucket::{request_as, settings};
+use velo_tests::content::{assert_same, random_file};
+use velo_tests::{Cluster, text};
+
+use super::laptop::Laptop;
+use super::{Token, write_model};
+
+fn lead(cluster: &Cluster, node: usize, rights: &str) -> (Token, Laptop) {
+    let token = Token::create(&cluster.nodes[node], &format!("lead --administer {rights}"));
+    let laptop = Laptop::job(cluster, cluster.nodes[node].http(), &token.bearer);
+    (token, laptop)
+}
+
+fn used_bytes(laptop: &Laptop, prefix: &str) -> u64 {
+    laptop.json(&["du", prefix])["used_bytes"].as_u64().expect("a size")
+}
+
+#[test]
+fn a_quota_counts_each_file_once_on_all_nodes_and_ports() {
+    let cluster = Cluster::start_with(2, &settings());
+    let (token, first) = lead(&cluster, 0, "a");
+    let (_, second) = lead(&cluster, 1, "a");
+    let files = [1, 2, 3].map(|seed| {
+        let path = cluster.path(&seed.to_string());
+        random_file(&path, seed, 400_000);
+        path
+    });
+    let [one, two, three] = files.each_ref().map(|path| text(path));
+    cluster.nodes[0].ok(&["prefix", "set", "a/*", "--quota", "1MB"]);
+    first.fails(&["prefix", "set", "a", "--quota", "none"], 1, "may not change a quota");
+    first.json(&["put", one, "--name", "a/model", "--copies", "2"]);
+    first.json(&["ref", "set", "a/alias", "a/model"]);
+    let unnamed = second.json(&["put", two])["id"].as_str().expect("an id").to_owned();
+    assert_eq!(used_bytes(&first, "a"), 800_000);
+    first.fails(&["put", three, "--name", "a/model"], 1, "uses 0.8 MB of its quota of 1.0 MB");
+    second.fails(&["put", three], 1, "quota");
+    let upload = |key: &str, byte| {
+        request_as(
+            &cluster.nodes[0],
+            token.keys(),
+            "PUT",
+            &format!("/velo/a/data%3Av1/{key}"),
+            &[],
+            &vec![byte; 150_000],
+        )
+    };
+    assert_eq!(upload("fits", 1).0, 200);
+    assert!(String::from_utf8_lossy(&upload("more", 2).2).contains("QuotaExceeded"));
+
+    let (_, other) = lead(&cluster, 0, "b");
+    other.json(&["put", three, "--name", "b/model"]);
+    other.fails(&["du", "a"], 1, "may not observe");
+    other.fails(&["rm", &unnamed], 3, "no put of this team");
+    assert_eq!(other.json(&["prefix", "ls"])["prefixes"], json!([]));
+
+    first.fails(&["rm", "a/model"], 1, "current version");
+    first.json(&["rm", &unnamed]);
+    first.json(&["put", three, "--name", "a/model"]);
+}
+
+#[test]
+fn a_teams_purge_neither_touches_nor_reveals_equal_content_of_others() {
+    let cluster = Cluster::start(2);
+    let (_, own) = lead(&cluster, 0, "a");
+    let (_, other) = lead(&cluster, 1, "b --read a");
+    let models = [0, 1, 2, 3].map(|seed| write_model(&cluster, &format!("model{seed}"), seed));
+    let ids = models.each_ref().map(|model| {
+        own.json(&["put", text(model), "--name", "a/m"])["id"].as_str().expect("an id").to_owned()
+    });
+    // An old version and a current one without pins of their own, and a put without a name.
+    other.json(&["ref", "set", "b/secret", "a/m@1"]);
+    other.json(&["ref", "set", "b/secret", "a/m@2"]);
+    other.json(&["put", text(&models[2])]);
+    other.fails(&["purge", "a/m", "--yes"], 1, "may not administer");
+    own.fails(&["purge", &ids[0], "--yes"], 1, "may not");
+
+    for reply in [own.json(&["purge", "a/m", "--dry-run"]), own.json(&["purge", "a/m", "--yes"])] {
+        assert!(!reply.to_string().contains("secret"), "{reply}");
+        assert_eq!(reply["ids"].as_array().map(Vec::len), Some(4));
+    }
+    assert_eq!(used_bytes(&own, "a"), 0);
+    assert_eq!(lead(&cluster, 1, "c").1.json(&["purge", "--status"])["purges"], json!([]));
+    other.fails(&["get", "a/m@4", text(&cluster.path("gone"))], 3, "purged");
+    assert!(!cluster.nodes[0].ok(&["du", "", "--json"]).contains(&ids[3]));
+    cluster.nodes.iter().for_each(|node| _ = node.ok(&["prune", "--all"]));
+    for (model, what) in models.iter().zip(["b/secret@1", "b/secret", &ids[2]]) {
+        other.json(&["get", what, text(&cluster.path("copy"))]);
+        assert_same(model, &cluster.path("copy"));
+    }
+}
+
+#[test]
+fn an_immutable_name_is_created_once_and_keeps_its_content() {
+    let cluster = Cluster::start_with(2, &settings());
+    let (token, first) = lead(&cluster, 0, "a");
+    let [old, new] = [1, 2].map(|seed| write_model(&cluster, &format!("model{seed}"), seed));
+    let ids = [&old, &new].map(|model| first.json(&["put", text(model), "--name", "a/draft"])["id"].clone());
+    first.json(&["prefix", "set", "a/released", "--immutable"]);
+    for _ in 0..2 {
+        assert_eq!(
+            token.json(&cluster.nodes[0], "PUT /v1/refs/a/released:v1", &json!({ "id": ids[0] }))["version"],
+            1
+        );
+    }
+    first.fails(&["put", text(&new), "--name", "a/released:v1"], 1, "immutable");
+    first.fails(&["prefix", "set", "a/released", "--mutable"], 1, "may not");
+    for command in [&["ref", "rm"][..], &["purge", "--yes"]] {
+        let command = [command, &["a/released:v1"]].concat();
+        first.fails(&command, 1, "immutable");
+        assert!(!cluster.nodes[1].run(&command).status.success());
+    }
+    for method in ["PUT", "DELETE"] {
+        assert_eq!(
+            request_as(&cluster.nodes[1], token.keys(), method, "/velo/a/released:v1/small", &[], b"").0,
+            403
+        );
+    }
+    first.json(&["rm", "a/draft@1"]);
+    cluster.nodes[0].ok(&["prune", "--all"]);
+    first.json(&["get", "a/released:v1", text(&cluster.path("copy"))]);
+    assert_same(&old, &cluster.path("copy"));
+
+    let create = |index: usize| {
+        token
+            .api(&cluster.nodes[index], "PUT /v1/refs/a/released:v2", json!({ "id": ids[index] }).to_string())
+            .0
+    };
+    let statuses = std::thread::scope(|scope| {
+        [0, 1].map(|index| scope.spawn(move || create(index))).map(|writer| writer.join().expect("no panic"))
+    });
+    assert!(statuses.contains(&200) && statuses.contains(&409), "{statuses:?}");
+    cluster.nodes[0].ok(&["prefix", "set", "a/released", "--mutable"]);
+    first.json(&["ref", "rm", "a/released:v1"]);
+}
