@@ -277,7 +277,14 @@ impl Generator {
             Action::Replicate { item, .. } => model.names.of(item).pop_last().map(team_of),
             _ => None,
         };
-        let caller = team.filter(|_| self.chance(self.team_share)).map_or(Caller::Local, Caller::Team);
+        let team = match action {
+            // This draws no number, so that seeds without teams keep their meaning.
+            Action::PurgeName { name, .. } | Action::PurgeVersion { name, .. } => {
+                (self.team_share > 0.0).then(|| team_of(name))
+            }
+            _ => team.filter(|_| self.chance(self.team_share)),
+        };
+        let caller = team.map_or(Caller::Local, Caller::Team);
         Some(Call { node: self.last_node, caller, action })
     }
 

@@ -89,9 +89,9 @@ impl Model {
             Action::Follow { names, policy } => self.names.policies.write(names, policy, outcome),
             Action::Replicate { item, copies, .. } => self.replicate(call, item, copies, outcome),
             Action::PurgeName { name, waits_for_absent } => {
-                self.purge_name(name, waits_for_absent, outcome, now_ms)
+                self.purge_name(call.caller, name, waits_for_absent, outcome, now_ms)
             }
-            Action::PurgeVersion { item, name } => self.purge_version(name, item, outcome),
+            Action::PurgeVersion { item, name } => self.purge_version(call.caller, name, item, outcome),
             Action::Leave { .. } => self.hand_over(node),
             _ => {}
         }
@@ -251,7 +251,14 @@ impl Model {
             .any(|name| self.names.keeps(name, item, now_ms) || waits_for_absent && wins_later(name))
     }
 
-    fn purge_name(&mut self, name: Name, waits_for_absent: bool, outcome: Outcome, now_ms: u64) {
+    fn purge_name(
+        &mut self,
+        caller: Caller,
+        name: Name,
+        waits_for_absent: bool,
+        outcome: Outcome,
+        now_ms: u64,
+    ) {
         let mut possible = BTreeSet::from_iter(self.names.history(name).map(|version| version.item));
         let acknowledged = self.names.history(name).filter(|version| version.outcome != Outcome::Unknown);
         let mut certain = BTreeSet::from_iter(acknowledged.map(|version| version.item));
@@ -262,9 +269,12 @@ impl Model {
         self.remove_name(name, outcome);
         for item in possible {
             if self.is_spared(item, waits_for_absent, now_ms) {
+                self.claims.retain(|claim| {
+                    caller == Caller::Local || claim.item != item || claim.owner != Owner::UnnamedPut(caller)
+                });
                 self.spared.extend((outcome == Outcome::Unknown).then_some((item, waits_for_absent)));
             } else {
-                let is_exclusive = self.names.of(item).len() <= 1;
+                let is_exclusive = self.names.of(item).len() <= 1 && caller == Caller::Local;
                 let is_covered = outcome != Outcome::Unknown && is_exclusive && certain.contains(&item);
                 let may_win = self.names.history(name).any(|version| {
                     version.item == item
@@ -272,7 +282,7 @@ impl Model {
                         && version.outcome != Outcome::Ordered
                 });
                 self.racing.extend((is_covered && may_win).then_some((name, item)));
-                self.doom(item, is_covered && !may_win);
+                self.purge_item(caller, item, is_covered && !may_win);
             }
         }
         self.claims.retain(|claim| claim.owner != Owner::Version(name));
@@ -285,10 +295,10 @@ impl Model {
         }
     }
 
-    fn purge_version(&mut self, name: Name, item: Item, outcome: Outcome) {
+    fn purge_version(&mut self, caller: Caller, name: Name, item: Item, outcome: Outcome) {
         let names = self.names.of(item);
         if !names.iter().any(|name| self.names.current.certain(name) == Some(item)) {
-            self.doom(item, outcome != Outcome::Unknown && names.len() == 1);
+            self.purge_item(caller, item, outcome != Outcome::Unknown && names.len() == 1);
             self.purging.extend((outcome == Outcome::Unknown).then_some(name));
         }
     }
@@ -301,6 +311,24 @@ impl Model {
         if is_erased {
             self.written.remove(&item);
             self.erased.insert(item);
+        }
+    }
+
+    /// Applies a purge to one version. That of a team ends no pin of another caller, so it promises no erasure.
+    fn purge_item(&mut self, caller: Caller, item: Item, is_erased: bool) {
+        let is_foreign = |owner: Owner| match owner {
+            Owner::Version(name) | Owner::Alias(name) => Caller::Team(team_of(name)) != caller,
+            Owner::UnnamedPut(other) => other != caller,
+            owner => owner == Owner::Pin,
+        };
+        if caller == Caller::Local
+            || !self.claims.iter().any(|claim| claim.item == item && is_foreign(claim.owner))
+        {
+            return self.doom(item, is_erased && caller == Caller::Local);
+        }
+        self.claims.retain(|claim| claim.item != item || is_foreign(claim.owner));
+        for requester in [caller, Caller::Local] {
+            self.id_policies.write((item, requester), None, Outcome::Unknown);
         }
     }
 }
