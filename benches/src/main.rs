@@ -21,6 +21,7 @@ mod memory;
 mod mount;
 mod nodes;
 mod origin;
+mod overload;
 mod repo;
 mod report;
 mod rounds;
@@ -86,6 +87,8 @@ enum Area {
     Containers,
     /// Requests to the build cache, compared with nginx with WebDAV, and the memory for its entries.
     Builds,
+    /// One team's download while another overloads a node with 512 MiB. It needs root.
+    Overload,
     /// Mounted content of another node, compared with velo get, rclone mount and the plain file.
     Mount,
     /// Python and Node environments compared with uv, npm and pnpm, and the start of a tenant.
@@ -122,6 +125,7 @@ impl Area {
             Self::Hub => ("hub", false, hub::measure),
             Self::Containers => ("containers", false, containers::measure),
             Self::Builds => ("builds", false, builds::measure),
+            Self::Overload => ("overload", false, overload::measure),
             Self::Mount => ("mount", false, mount::measure),
             Self::Env => ("env", false, env::measure),
             Self::Weights => ("weights", false, weights::measure),
