@@ -47,6 +47,7 @@ pub struct Incoming {
     dirs: Vec<PathBuf>,
     /// The directory in the data directory. It is also used if this process can write to no other.
     default_dir: PathBuf,
+    node_name: String,
     velod: Velod,
     room: Room,
     reservations: Arc<Pool>,
@@ -67,6 +68,7 @@ impl Incoming {
         Arc::new(Self {
             dirs,
             default_dir: core.cluster.paths.incoming_dir(),
+            node_name: core.cluster.profile.name.clone(),
             velod: core.velod.clone(),
             room: core.room.clone(),
             reservations: Arc::default(),
@@ -140,7 +142,10 @@ impl Incoming {
         let available_bytes = space.available_bytes.saturating_sub(reserve_bytes);
         if size_bytes > available_bytes {
             let reason = format!(
-                "the node has room for {available_bytes} bytes, and the put needs {size_bytes}: use another node, or ask its operator to free space"
+                "the node {} has room for {:.1} MB, and the put needs {:.1} MB: use another node, or ask its operator to free space",
+                self.node_name,
+                available_bytes as f64 / 1e6,
+                size_bytes as f64 / 1e6
             );
             return Err(ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "full", reason));
         }

@@ -24,7 +24,7 @@ pub enum JobError {
     Foreign(Value, Value),
     /// No mapping has its claims.
     #[error(
-        "this cluster gives no rights to the subject {0}: an administrator can add it with `velo token trust`"
+        "this cluster gives no rights to the subject {0}: compare its claims with the conditions in `velo token ls`, or add it with `velo token trust`"
     )]
     Unmapped(Value),
     /// Its time is over.

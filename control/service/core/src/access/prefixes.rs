@@ -50,10 +50,10 @@ impl Prefixes {
         found.filter(|_| !is_internal(name.as_str())).map(|(prefix, ..)| prefix.clone())
     }
 
-    /// Sends a request to the other reachable members that know it.
-    pub(super) fn ask_all(
+    /// Sends a request to the other reachable members that know teams.
+    pub fn ask_all(
         &self,
-        request: AccessRequest,
+        request: PeerRequest,
     ) -> BoxStream<'static, (NodeId, Result<PeerResponse, PeerError>)> {
         let mut members = self.cluster.reachable_members();
         members.retain(|node| {
@@ -62,7 +62,7 @@ impl Prefixes {
                 .get(node)
                 .is_some_and(|entry| entry.member.record.runs_at_least(AccessRequest::TEAMS_SINCE))
         });
-        let call = Arc::new((self.cluster.peers(), PeerRequest::Access(request)));
+        let call = Arc::new((self.cluster.peers(), request));
         let ask = move |node| {
             let call = Arc::clone(&call);
             async move { (node, call.0.request(node, &call.1, PUSH_TIMEOUT).await) }
@@ -138,7 +138,7 @@ impl Prefixes {
         let mut released =
             BTreeSet::from_iter(self.release_here(&ids, &names, &tokens).await?.then_some(self.cluster.node));
         let mut unreached = BTreeSet::from_iter(self.cluster.other_members());
-        let mut replies = self.ask_all(AccessRequest::Release { ids, names, tokens });
+        let mut replies = self.ask_all(PeerRequest::Access(AccessRequest::Release { ids, names, tokens }));
         while let Some((node, reply)) = replies.next().await {
             if let Ok(PeerResponse::Access(AccessResponse::Released(had_pin))) = reply {
                 unreached.remove(&node);

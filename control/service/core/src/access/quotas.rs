@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{Failure, ObjectId, SizedBlob};
 use velo_peers::access::{AccessRequest, AccessResponse, FileKey, Pinned, PinnedRoot, Right, Scope, Token};
-use velo_peers::messages::PeerResponse;
+use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{RefName, is_internal};
 use velo_runtime::boxed;
 
@@ -147,6 +147,20 @@ impl Quotas {
         self.charge(self.quotas_of(name), &charge).await.map(|()| charge)
     }
 
+    /// Releases the pin that a put on this node has made for its future name, if that pin exceeds a quota.
+    /// [`Self::admit`] would otherwise take its files for earlier usage.
+    #[boxed]
+    pub async fn release_excess(&self, name: &RefName, id: ObjectId) -> Result<(), QuotaError> {
+        for (prefix, quota_bytes) in self.quotas_of(name) {
+            if self.usage(&prefix).await?.0 > quota_bytes
+                && self.prefixes.release_here(&[id], std::slice::from_ref(name), &[]).await?
+            {
+                self.usage(&prefix).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Admits files that have no name yet, if they fit any of the prefixes that their token may write.
     #[boxed]
     pub async fn admit_unnamed(&self, token: &Token, files: Files) -> Result<Charge, QuotaError> {
@@ -216,7 +230,7 @@ impl Quotas {
             }
         };
         merge(self.prefixes.pinned_here(prefix).await?);
-        let mut replies = self.prefixes.ask_all(AccessRequest::Pinned(prefix.clone()));
+        let mut replies = self.prefixes.ask_all(PeerRequest::Access(AccessRequest::Pinned(prefix.clone())));
         while let Some((_, reply)) = replies.next().await {
             match reply {
                 Ok(PeerResponse::Access(AccessResponse::Pinned(pinned))) => merge(pinned),

@@ -8,6 +8,7 @@ use velo_api::{PrefixItem, PrefixUsage, PrefixView, Released, Right, Scope, rout
 use velo_object::ObjectId;
 use velo_peers::access::{Limits, Token, TokenId};
 use velo_peers::refs::{RefName, is_internal};
+use velo_peers::replication::{Requester, ShareKey};
 
 use super::api::{parse_name, refusal, resolve_reference};
 use super::handler::{Input, JsonResult};
@@ -155,6 +156,15 @@ pub(super) async fn release(
     // An administrator of all names who removes a version does not mean the equal put of some team.
     let is_version = path.contains('@') && app.caller.may_all(Right::Administer);
     let tokens = if is_version { Vec::new() } else { team_tokens(&app) };
+    let policies = &app.services.replication.id_policies;
+    let is_own = |requester: &Requester| match requester {
+        Requester::Version { name, .. } => names.contains(name),
+        Requester::Token(token) => tokens.contains(token),
+        Requester::Operator => false,
+    };
+    for requester in Vec::from_iter(policies.shares_of(id).into_keys().filter(is_own)) {
+        policies.set_share(ShareKey { id, requester }, None, false).await?;
+    }
     let members = app.services.access.prefixes.release(vec![id], names, tokens).await.map_err(refusal)?;
     let [nodes, unreached] =
         members.map(|nodes| nodes.iter().map(|node| app.services.cluster.name_of(node)).collect());

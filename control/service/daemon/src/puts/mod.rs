@@ -155,6 +155,12 @@ impl Puts {
                 vec![SizedBlob { blob: id.blob, size_bytes }]
             }
         };
+        if self.services.retention.history.local(name).iter().all(|value| value.id != Some(id)) {
+            let roots = self.services.velod.owners_of(&[id]).await?;
+            if roots.iter().flat_map(|root| root.owners()).any(|owner| owner.name() == Some(name.as_str())) {
+                quotas.release_excess(name, id).await?;
+            }
+        }
         Ok(quotas.admit(name, files).await?)
     }
 

@@ -73,7 +73,7 @@ impl Caller {
         };
         Err(self.error(
             StatusCode::UNAUTHORIZED,
-            format!("the token `{}` {state}: ask for a new one", token.label),
+            format!("the token `{}` {state}: ask for a new one, which `velo login` stores", token.label),
         ))
     }
 
