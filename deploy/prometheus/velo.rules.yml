@@ -173,6 +173,27 @@ groups:
         annotations:
           summary: "Access tokens that expire soon: {{ $value }}"
           description: "`velo token ls` has their dates, and `velo token rotate` renews one."
+      - alert: VeloContentFailed
+        expr: velo_control_content_failed{job="velo"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot fetch declared content"
+          description: "`velo status` on that node names the content and the cause."
+      - alert: VeloClockWrong
+        expr: abs(velo_control_clock_offset_seconds{job="velo"}) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from those of other members"
+          description: "Certificates and tokens depend on the time. Synchronise the host with NTP."
+      - alert: VeloMemberStopped
+        expr: max by (job) (velo_control_members_stopped{job="velo"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Velo has stopped on a host of the cluster"
+          description: "`velo status` names it. Start Velo there, or run `velo cluster revoke` if the host is gone."
       - alert: VeloPinsIncomplete
         expr: velo_store_incomplete_pins{job="velo"} > 0
         for: 30m

@@ -372,3 +372,34 @@ tests:
             exp_annotations:
               summary: b has a Git repository with a conflict
               description: Some commits are not on their branches. `velo repo status NAME` lists the refs that keep them. Merge what you need, and delete those refs on the primary.
+  - name: failed content, a wrong clock and a stopped member
+    interval: 15s
+    input_series:
+      - {series: 'velo_control_content_failed{job="velo",instance="a"}', values: "1x60"}
+      - {series: 'velo_control_clock_offset_seconds{job="velo",instance="a"}', values: "-90x60"}
+      - {series: 'velo_control_members_stopped{job="velo",instance="a"}', values: "1x60"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: VeloContentFailed}
+      - eval_time: 6m
+        alertname: VeloContentFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo, instance: a}
+            exp_annotations:
+              summary: "a cannot fetch declared content"
+              description: "`velo status` on that node names the content and the cause."
+      - {eval_time: 4m, alertname: VeloClockWrong}
+      - eval_time: 6m
+        alertname: VeloClockWrong
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo, instance: a}
+            exp_annotations:
+              summary: "The clock of a differs from those of other members"
+              description: "Certificates and tokens depend on the time. Synchronise the host with NTP."
+      - {eval_time: 4m, alertname: VeloMemberStopped}
+      - eval_time: 6m
+        alertname: VeloMemberStopped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo}
+            exp_annotations:
+              summary: "Velo has stopped on a host of the cluster"
+              description: "`velo status` names it. Start Velo there, or run `velo cluster revoke` if the host is gone."

@@ -45,8 +45,8 @@ python_client() {
     { skip "the Python package: the packages of $requirements.txt cannot be installed"; return 0; }
   export PATH=$home/bin:$PATH RUFF_NO_CACHE=true
   ruff check --quiet --config control/python/pyproject.toml --ignore D benches/src control/commands/env/src tests/clouds &&
-    ruff check --quiet --config control/python/pyproject.toml --ignore D,ANN tests/openapi &&
-    ruff format --quiet --check --config control/python/pyproject.toml benches/src control/commands/env/src tests/openapi tests/clouds &&
+    ruff check --quiet --config control/python/pyproject.toml --ignore D,ANN tests/openapi tests/causes tests/kubernetes &&
+    ruff format --quiet --check --config control/python/pyproject.toml benches/src control/commands/env/src tests/openapi tests/causes tests/kubernetes tests/clouds &&
     mypy --no-error-summary --strict --ignore-missing-imports --cache-dir "$home/mypy-scripts" \
       benches/src/fabrics/engines.py benches/src/memory/weights.py benches/src/engine/*.py control/commands/env/src/python/extract.py \
       tests/clouds/*.py || return

@@ -4,7 +4,7 @@
 . tests/tools/environment.sh
 # In the order in which tests/manual/commands runs them. A page may use what earlier ones have stored.
 pages=(docs/{tutorial,installation}.md README.md docs/reference/api.md docs/operation/{upgrades,backup,fabrics}.md docs/reference/files.md
-  docs/guides/{huggingface,models,mount}.md docs/operation/{monitoring,cluster}.md)
+  docs/guides/{huggingface,models,mount}.md docs/operation/{monitoring,slow-transfers,cluster}.md)
 for page in docs/*.md docs/*/*.md; do [[ " ${pages[*]} " = *" $page "* ]] || pages+=("$page"); done
 # Their commands are checked, but tests/manual/commands does not run them.
 other_pages=(CHANGELOG.md deploy/README.md control/python/README.md)

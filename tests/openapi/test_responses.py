@@ -235,6 +235,7 @@ def test_tokens_and_members():
     assert call("GetOwnToken", headers=limited) and call("ListTokens")
     call("GetClocks", headers=limited, status=403)
     call("RotateToken", {"overlap_s": 60}, token="ci")
+    call("ListTransfers")
     call("GetAnonymousAccess")
     call("RevokeToken", token="ci")
     call("GetStatus", headers=limited, status=401)

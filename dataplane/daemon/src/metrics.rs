@@ -64,6 +64,7 @@ metric_group! { Counters:
     serve_refused_total,
     /// Reads by peers that were deferred by an upload limit.
     serve_put_off_total,
+    serve_rate_limited_total,
     /// Bytes that were copied into a buffer before they were sent.
     serve_copied_bytes_total,
     /// Pieces served from the piece cache.

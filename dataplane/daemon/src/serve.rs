@@ -103,6 +103,7 @@ impl Serve for StoreServe {
         // Outboards are exempt: deferring one part would restart the whole outboard.
         let is_outboard = read_kind == ReadKind::Outboard;
         if !self.uploads.admit(peer, bytes, is_outboard) {
+            add(&self.metrics.counters.serve_rate_limited_total, 1);
             return Err(busy());
         }
         let request =

@@ -8,9 +8,9 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 use velo_api::{
-    JobPhase, Link, LiveSnapshot, MemberSummary, NodeList, NodeOverview, Overview, OverviewState, PeerState,
-    PolicyLag, Problem, RepositoryLag, RolloutProgress, Sample, Severity, SharedProblem, Straggler,
-    TierStats, Transfer, ZoneTraffic,
+    Cause, CauseKind, JobPhase, Link, LiveSnapshot, MemberSummary, NodeList, NodeOverview, Overview,
+    OverviewState, PeerState, PolicyLag, Problem, RepositoryLag, RolloutProgress, Sample, Severity,
+    SharedProblem, Straggler, TierStats, Timeline, Transfer, ZoneTraffic,
 };
 use velo_tests::{has_program, skip, wait_until};
 
@@ -83,6 +83,7 @@ fn moment(rates: Sample) -> LiveSnapshot {
         sources: 14,
         received_bytes: done_bytes,
         from: [7, 2, 11, 5, 3, 8, 4, 6].map(name).into(),
+        ..Transfer::default()
     };
     let tier = |tier: &str, hits, misses| TierStats { tier: tier.to_owned(), hits, misses };
     let links = (2..=MEMBERS).filter(|at| !DOWN.contains(at) && at % 3 > 0).map(|at| Link {
@@ -157,6 +158,14 @@ fn rollout(member: u64, bytes_per_s: u64) -> RolloutProgress {
         received_bytes,
         saved_by_coding_bytes: received_bytes / 3,
         slowest: vec![straggler],
+        cause: failed.then(|| Cause::new(CauseKind::FullStore, &name(member), "the content does not fit")),
+        timelines: vec![Timeline {
+            node: name(member),
+            age_ms: 60_000,
+            elapsed_ms: if done_permille == 1000 { 59_000 - 90 * (member % 330) } else { 60_000 },
+            done_permille,
+            marks: if member % 4 == 3 { "pplllll" } else { "opppppn" }.to_owned(),
+        }],
         sources: [(name(0), received_bytes / 100), (name(2), received_bytes)].into(),
         receivers: [name(member)].into(),
         ..RolloutProgress::default()
@@ -297,6 +306,10 @@ fn check_cluster_view(browser: &Browser) {
         |selector: &str| browser.run(&format!("return document.querySelectorAll('{selector}').length"));
     assert_eq!(count("#cluster-problems li"), 2);
     assert_eq!(browser.text("#zones .saturated"), "248 MB/sat limit 250 MB/s");
+    assert!(browser.text(".summary").contains(&format!("the full store of {}", name(407))));
+    assert!(
+        browser.text(".timelines").starts_with(&name(407)) && browser.text(".timelines").contains("others")
+    );
     assert!(browser.text(".slowest tr:nth-of-type(2)").ends_with("waiting for its disk"));
     assert!(browser.text("#cluster-nodes tr").starts_with("gpu-018down"));
     for width in [390, 1180] {

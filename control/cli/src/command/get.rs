@@ -159,7 +159,12 @@ impl Get {
     pub fn run(mut self, node: &Node) -> anyhow::Result<()> {
         let has_files = self.dest.as_deref().is_some_and(|dest| !get::special::is_special(dest));
         let receives_at_dest = has_files && !self.dry_run && self.keep(node) != Keep::InStore;
-        node.on_one_node(|node| self.get(node)).inspect_err(|error| {
+        let attempt = |node: &Node| {
+            let explain = self.explain.then(|| Explain::begin(node, &self.what)).transpose()?;
+            self.get(node, explain.as_ref())
+                .inspect_err(|_| explain.iter().for_each(|explain| explain.report_failure(node)))
+        };
+        node.on_one_node(attempt).inspect_err(|error| {
             if receives_at_dest && exit::status(error) == exit::INTERRUPTED {
                 node.output
                     .note("Incomplete files stay for the next attempt. To free them, delete any .velo-*.part at the destination, and run `velo prune`.");
@@ -167,19 +172,17 @@ impl Get {
         })
     }
 
-    fn get(&mut self, node: &Node) -> anyhow::Result<()> {
-        if node.remote.is_some()
-            && (self.hf_cache || self.link || self.in_place || self.keep_copy || self.explain)
-        {
+    fn get(&mut self, node: &Node, explain: Option<&Explain>) -> anyhow::Result<()> {
+        if node.remote.is_some() && (self.hf_cache || self.link || self.in_place || self.keep_copy) {
             return Err(Failure::usage(
-                "--hf-cache, --link, --in-place, --keep-copy and --explain need a node on this host",
+                "--hf-cache, --link, --in-place and --keep-copy need a node on this host",
             ));
         }
         if node.remote.is_none() && !self.ranges.is_empty() {
             return Err(Failure::usage("--ranges needs --server"));
         }
         if self.hf_cache {
-            return self.fill_hub_cache(node);
+            return self.fill_hub_cache(node, explain);
         }
         let mut dest = self.dest.clone().unwrap_or_default();
         if get::special::is_stdout(&dest) && (node.output.json || self.explain) {
@@ -192,7 +195,6 @@ impl Get {
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let started = Instant::now();
-        let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
         let is_shared = !self.dry_run && self.ranges.is_empty() && !get::special::is_special(&dest);
@@ -200,7 +202,14 @@ impl Get {
             .then(|| get::Turn::wait(&self.what, &request, &dest, &interrupt, &mut progress))
             .transpose()?;
         if let Some(server) = &node.remote {
-            return self.download(node, Download::new(server.client(), limits), dest, &interrupt, progress);
+            return self.download(
+                node,
+                Download::new(server.client(), limits),
+                dest,
+                explain,
+                &interrupt,
+                progress,
+            );
         }
         let (mut resolved_id, mut skipped_files) = (None, Vec::new());
         let mut keep = self.keep(node);
@@ -299,6 +308,7 @@ impl Get {
         node: &Node,
         download: Download<'_>,
         mut dest: PathBuf,
+        explain: Option<&Explain>,
         interrupt: &Interrupt,
         mut progress: Progress,
     ) -> anyhow::Result<()> {
@@ -331,7 +341,7 @@ impl Get {
         };
         done.seconds = started.elapsed().as_secs_f64();
         done.transfer_seconds = done.seconds;
-        print_result(node, None, progress, &done.traffic, (&done, skipped_files.as_slice()), || {
+        print_result(node, explain, progress, &done.traffic, (&done, skipped_files.as_slice()), || {
             describe(node, &dest, &done)
         })
     }
@@ -357,7 +367,7 @@ impl Get {
     }
 
     /// Writes a Hugging Face repository into the cache of its Python library.
-    fn fill_hub_cache(&self, node: &Node) -> anyhow::Result<()> {
+    fn fill_hub_cache(&self, node: &Node, explain: Option<&Explain>) -> anyhow::Result<()> {
         if !self.what.starts_with("hf://") {
             return Err(Failure::usage(format!(
                 "--hf-cache takes a repository of Hugging Face, such as hf://ORG/MODEL, and not {}",
@@ -368,7 +378,6 @@ impl Get {
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let started = Instant::now();
-        let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
         imported::record_url(&mut node.velod()?, imported.id, &self.what)?;
         let snapshot = node.control()?.send(routes::GetImportSnapshot::request(imported.import))?;
@@ -449,7 +458,7 @@ fn format_summary(dest: &Path, summary: &get::Summary) -> String {
 /// Prints the result, the time breakdown if requested, and the unreadable files.
 fn print_result(
     node: &Node,
-    explain: Option<Explain>,
+    explain: Option<&Explain>,
     progress: Progress,
     traffic: &Traffic,
     (done, left_out): (&impl Serialize, &[SkippedFile]),
@@ -464,7 +473,7 @@ fn print_result(
         #[serde(skip_serializing_if = "Option::is_none")]
         explained: Option<get::Explanation>,
     }
-    let explained = explain.map(|explain| explain.end(&mut node.velod()?, &progress, traffic)).transpose()?;
+    let explained = explain.map(|explain| explain.end(node, &progress, traffic)).transpose()?;
     drop(progress);
     let response = Answer { done, left_out, explained };
     let text = || {

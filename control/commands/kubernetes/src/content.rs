@@ -123,12 +123,30 @@ impl Task {
             {
                 *hold = self.node.soft_hold(vec![*id]);
             }
+            self.publish_failure();
             let is_running = self.stop.sleep(delay.min(POLL_INTERVAL));
             delay = delay.saturating_sub(POLL_INTERVAL);
             if !is_running || delay.is_zero() {
                 return is_running;
             }
         }
+    }
+
+    /// Renews or removes the file from which the node reports a failure as its problem.
+    fn publish_failure(&self) {
+        let dir = self.node.paths().run_dir().join(velo_api::FAILED_CONTENT_DIR);
+        let path = dir.join(BlobId::of(self.source.as_bytes()).to_hex());
+        let Status { state, detail } = self.status.lock().clone();
+        // The label of the host shows the failure anyway.
+        let _ = match state {
+            "failed" => std::fs::create_dir_all(dir).and_then(|()| {
+                std::fs::write(
+                    path,
+                    format!("the declared content {} cannot be fetched: {detail}", redact_url(&self.source)),
+                )
+            }),
+            _ => std::fs::remove_file(path),
+        };
     }
 
     fn report(&self, state: &'static str, detail: &str) {

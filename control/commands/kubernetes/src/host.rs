@@ -14,6 +14,7 @@ use velo_socket::join::Token;
 
 use super::api::{Api, Metadata};
 use super::content::Keeper;
+use super::events::Events;
 use super::leaving::{Mode, follow_host};
 use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
 
@@ -130,11 +131,14 @@ impl Host {
     fn keep_content(&self, node: &Node, api: &Api, host: &str, interrupt: &Interrupt) -> anyhow::Result<()> {
         let identity = identity(node)?.context("this node belongs to no cluster")?;
         let (mut keepers, mut metadata, mut refresh_at) = (BTreeMap::new(), None, Instant::now());
-        let [mut read_failures, mut list_failures, mut label_failures] = <[FailureLog; 3]>::default();
+        let [mut read_failures, mut list_failures, mut label_failures, mut event_failures] =
+            <[FailureLog; 4]>::default();
+        let mut events = Events::default();
         loop {
             if Instant::now() >= refresh_at {
                 refresh_at = Instant::now() + REFRESH_INTERVAL;
                 metadata = read_failures.check("read the labels of the host", api.host(host));
+                event_failures.check("report transfers as events", events.publish(node, api));
                 if let Ok(Some(token)) = api.token(&api.namespace, &self.secret) {
                     ensure!(
                         token.cluster == identity.cluster,

@@ -16,6 +16,7 @@
 pub mod api;
 pub mod authority;
 mod content;
+mod events;
 mod guards;
 pub mod hold;
 pub mod host;

@@ -10,6 +10,7 @@
 
 mod access;
 mod backup;
+mod causes;
 pub mod ceiling;
 pub mod client;
 mod cluster;
@@ -50,6 +51,7 @@ pub use velo_socket::Priority;
 
 pub use access::*;
 pub use backup::*;
+pub use causes::*;
 pub use cluster::*;
 pub use error::*;
 pub use fetch::*;

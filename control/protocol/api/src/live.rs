@@ -77,12 +77,27 @@ pub struct LiveSnapshot {
     pub problems: Vec<Problem>,
 }
 
-/// A transfer to this node.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+/// The kind of a transfer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum TransferKind {
+    /// This node fetches content.
+    #[default]
+    Job,
+    /// This node fetches a URL.
+    Import,
+    /// An HTTP client reads from this node.
+    Download,
+    /// An HTTP client writes to this node.
+    Upload,
+}
+
+/// The record of a transfer.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Transfer {
-    /// Job id.
+    /// The time of its start, which is unique. For a job, it is the id.
     pub job: u64,
-    /// Name of the content, else its import URL, else its id.
+    /// The name or URL that the caller gave, else a name of the content, else its id.
     pub what: String,
     /// `running`, `waiting`, `complete`, `cancelled` or `failed`.
     pub state: JobPhase,
@@ -107,6 +122,24 @@ pub struct Transfer {
     /// Names of up to 8 sources, largest contribution first.
     #[serde(default)]
     pub from: Vec<String>,
+    /// Its kind.
+    #[serde(default)]
+    pub kind: TransferKind,
+    /// The token or user that has asked for it. A policy has none.
+    #[serde(default)]
+    pub caller: Option<String>,
+    /// The bytes from each source in `from`.
+    #[serde(default)]
+    pub from_bytes: Vec<u64>,
+    /// The number of requests to a server that were repeated, and of damaged pieces.
+    #[serde(default)]
+    pub retries: u64,
+    /// Its present limit, or its main one if it has ended.
+    #[serde(default)]
+    pub cause: Option<crate::Cause>,
+    /// All its limits, the longest first.
+    #[serde(default)]
+    pub causes: Vec<crate::CauseTime>,
 }
 
 /// Traffic between this node and a peer.

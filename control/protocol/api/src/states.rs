@@ -10,10 +10,11 @@ use velo_socket::JobState;
 pub use velo_peers::membership::PeerState;
 
 /// The state of a job, of an import, or of warming on one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JobPhase {
     /// It is in progress.
+    #[default]
     Running,
     /// A job has no source for its remaining content.
     Waiting,

@@ -138,3 +138,7 @@ pub struct Drain {
     /// A drained node starts no transfers and is not offered as a source.
     pub drained: bool,
 }
+
+/// The folder in `run/` in which other programs of the node report declared content that they cannot fetch. Each file has
+/// one message, and counts for a minute after its last change.
+pub const FAILED_CONTENT_DIR: &str = "failed-content";

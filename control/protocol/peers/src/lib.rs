@@ -36,6 +36,7 @@ pub mod builds;
 pub mod directory;
 pub mod drafts;
 pub mod egress;
+mod holdings;
 pub mod hub;
 pub mod leaving;
 mod limits;

@@ -302,6 +302,8 @@ impl Layer for Core {
             | PeerRequest::Build(_)
             | PeerRequest::Leaving(_)
             | PeerRequest::Tunnel(..)
+            | PeerRequest::Strain
+            | PeerRequest::HasUploaded(..)
             | PeerRequest::Backup(_)
             | PeerRequest::Overview { .. }
             | PeerRequest::Usage

@@ -39,6 +39,7 @@ use velo_socket::Member;
 use velo_socket::join::SEEDS_FILE;
 
 use crate::http::{self, Addresses};
+use crate::observe::causes::{DownloadLimits, download_limits};
 use crate::ports::{EndpointAddresses, open_endpoints};
 use crate::services::Services;
 
@@ -144,7 +145,12 @@ async fn serve(
     let velod = Velod::new(socket);
     let _lock = lock_data_dir(&data_paths)?;
     let limit = Arc::clone(&stores.limit);
-    on_start(Box::new(move |config| limit.configure(&config.origin)));
+    let limits = DownloadLimits::new(download_limits(&config.net.limits).into());
+    let reloaded = Arc::clone(&limits);
+    on_start(Box::new(move |config| {
+        limit.configure(&config.origin);
+        *reloaded.lock() = download_limits(&config.net.limits);
+    }));
 
     let seeds = read_seeds(&data_paths);
     let gossip_socket = UdpSocket::bind(velo_socket::dual_stack(config.gossip.listen))
@@ -167,6 +173,7 @@ async fn serve(
     setup.profile.address_resolver = Some(address_resolver);
     let core = Core::open(setup.clone(), velod, origin, cache.clone()).await?;
     let services = Services::open(core, setup, cache, stores).await?;
+    services.live.causes.enable(limits);
     let random_error = |error| anyhow::anyhow!("cannot generate random bytes: {error}");
     let duplicate_prober =
         DuplicateProber::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);

@@ -1,7 +1,7 @@
 //! Decides which ids an access token may use. Knowing an id gives no access.
 //!
 //! A token has a right on an id that is a version of a name on which it has that right, or a file of such a version. It
-//! may also use what it has uploaded or imported on this node. The kind is part of an id: uploading the bytes of a table
+//! may also use what it has uploaded, or imported on this node. The kind is part of an id: uploading the bytes of a table
 //! gives a right on that blob, but none on the tree, whose entries the token may not know.
 
 use std::collections::{HashMap, HashSet};
@@ -21,9 +21,8 @@ use velo_runtime::bounded::BoundedCache;
 use velo_runtime::now_ms;
 
 use crate::services::Services;
+use crate::upload_rights::{self, UPLOADS, upload_key};
 
-/// The table of the metadata database: the time of an upload, by `TOKEN/ID`.
-const UPLOADS: &str = "token-uploads";
 /// The time for which an upload counts.
 const UPLOAD_LIFETIME_MS: u64 = 30 * 24 * 3600 * 1000;
 /// The time after its last use for which a decision stays.
@@ -67,10 +66,6 @@ fn limited_token(caller: &Caller) -> Option<TokenId> {
 /// Returns the owner of a caller's puts without a name. Callers with all rights count as the node's operator.
 pub(crate) fn put_owner(caller: &Caller) -> velo_socket::Owner {
     velo_socket::Owner::Put(limited_token(caller).map(|token| token.to_string()))
-}
-
-fn upload_key(token: TokenId, id: ObjectId) -> Vec<u8> {
-    format!("{token}/{id}").into_bytes()
 }
 
 impl Entitlements {
@@ -129,7 +124,7 @@ impl Entitlements {
     /// Returns whether the caller has uploaded this id, or may use all ids.
     pub(crate) async fn has_uploaded(&self, caller: &Caller, id: ObjectId) -> Result<bool, VelodError> {
         let Some(token) = limited_token(caller) else { return Ok(true) };
-        Ok(self.services.velod.metadata_get(UPLOADS, &upload_key(token, id)).await?.is_some())
+        upload_rights::is_recorded_here(&self.services, token, id).await
     }
 
     /// Forgets the old uploads, and those of tokens that have ended.
@@ -202,10 +197,16 @@ impl Entitlements {
 
     /// Fails unless the caller has a right on an id. The error does not depend on whether that exists.
     pub(crate) async fn require(&self, caller: &Caller, id: ObjectId, right: Right) -> Result<(), ApiError> {
-        match self.allows(caller, id, right).await? {
-            true => Ok(()),
-            false => Err(caller.refuse(format_args!("{right} {id}, which none of its names contains"))),
+        let Some(token) = limited_token(caller) else { return Ok(()) };
+        if self.allows(caller, id, right).await? {
+            return Ok(());
         }
+        // Behind a load balancer, the previous command has used another node.
+        if !upload_rights::is_recorded_elsewhere(&self.services, token, id).await {
+            return Err(caller.refuse(format_args!("{right} {id}, which none of its names contains")));
+        }
+        self.remember(caller, id, Right::Write);
+        Ok(())
     }
 
     /// Returns the wanted blobs on which the caller has a right, each with the version that is or contains it. An earlier

@@ -18,6 +18,7 @@ mod puts;
 mod services;
 #[cfg(test)]
 mod tests;
+mod upload_rights;
 
 pub use daemon::run;
 pub use embedded::Embedded;

@@ -9,6 +9,7 @@ use velo_object::{Failure, NodeId};
 use velo_peers::backup::{BackupRequest, BackupResponse};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 
+use crate::observe::conditions::Conditions;
 use crate::observe::live::Live;
 use crate::services::Services;
 
@@ -30,6 +31,7 @@ impl Layer for Services {
         });
         loops.start("expiry", &self, Self::expiry_loop);
         loops.start("live", &self.live, Live::live_loop);
+        loops.start("conditions", &self.conditions, Conditions::watch_loop);
     }
 
     async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
@@ -61,6 +63,15 @@ impl Layer for Services {
                     .and_then(Weak::upgrade)
                     .ok_or_else(|| Failure::unavailable("its API is not open"))?;
                 exit.handle(node, number, step).await.map(PeerResponse::Tunnel)
+            }
+            PeerRequest::Strain => serde_json::to_string(&self.live.causes.report_to(node))
+                .map(PeerResponse::Overview)
+                .map_err(Failure::other),
+            PeerRequest::HasUploaded(token, id) => {
+                let is_recorded = crate::upload_rights::is_recorded_here(self, token, id).await?;
+                is_recorded
+                    .then_some(PeerResponse::Done)
+                    .ok_or_else(|| Failure::denied("the token has not uploaded it here"))
             }
             PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {

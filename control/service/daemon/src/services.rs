@@ -18,8 +18,10 @@ use velo_repositories::Repositories;
 use velo_upstream::UpstreamServices;
 
 use crate::leaving::Leaving;
+use crate::observe::conditions::Conditions;
 use crate::observe::live::Live;
 use crate::observe::overview::{Overviews, Reporter};
+use crate::observe::records::{Observation, Records};
 use crate::observe::reports::ReportProblems;
 use crate::observe::speed_test::SpeedTests;
 
@@ -43,7 +45,22 @@ pub struct Services {
     pub(crate) backups: Arc<Backups>,
     pub(crate) speed_tests: Arc<SpeedTests>,
     pub(crate) live: Arc<Live>,
+    pub(crate) conditions: Arc<Conditions>,
     pub(crate) overviews: Overviews,
+}
+
+fn records(upstream: &UpstreamServices, gate: Arc<Gate>) -> Records {
+    let imports = Arc::clone(&upstream.imports);
+    let feed = move || {
+        let flows = gate.flows.collect().into_iter().map(Observation::from);
+        imports.all().iter().map(|import| Observation::from(&**import)).chain(flows).collect()
+    };
+    Records::new(
+        Arc::clone(&upstream.cluster),
+        upstream.names.table(),
+        Arc::clone(&upstream.imports.urls),
+        Box::new(feed),
+    )
 }
 
 impl Services {
@@ -84,10 +101,12 @@ impl Services {
         problem_reporters.push(Arc::clone(&upstream.health) as _);
         problem_reporters.push(Arc::clone(&leaving) as _);
         problem_reporters.push(Arc::clone(&backups) as _);
+        let conditions = Arc::new(Conditions::new(Arc::clone(cluster)));
+        problem_reporters.push(Arc::clone(&conditions) as _);
+        let gate = Gate::new(&upstream);
         let live = Arc::new(Live::new(
             Arc::clone(cluster),
-            names.table(),
-            Arc::clone(&upstream.imports.urls),
+            records(&upstream, Arc::clone(&gate)),
             problem_reporters,
         ));
         let overviews = Overviews::new(Reporter {
@@ -100,7 +119,8 @@ impl Services {
         });
         let speed_tests = Arc::new(SpeedTests::new(Arc::clone(cluster)));
         Ok(Arc::new(Self {
-            gate: Gate::new(&upstream),
+            gate,
+            conditions,
             incoming,
             tunnel: OnceLock::new(),
             upstream,

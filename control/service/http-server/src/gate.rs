@@ -15,6 +15,7 @@ use velo_runtime::host::Budget;
 
 use crate::connection::max_connections;
 use crate::fair::{Claim, Lease, Pool};
+use crate::flows::Flows;
 
 /// The memory of a request that streams its response: chunks, TLS records and unsent bytes in the kernel.
 pub(crate) const REQUEST_BYTES: u64 = 1 << 20;
@@ -25,6 +26,8 @@ const MAX_WAIT: Duration = Duration::from_secs(20);
 
 /// The state that all ports share.
 pub struct Gate {
+    /// The large transfers of clients.
+    pub flows: Flows,
     pub(crate) access: Arc<Access>,
     pub(crate) memory: Arc<Pool>,
     pub(crate) memory_bytes: u64,
@@ -37,6 +40,7 @@ impl Gate {
     /// Derives the budgets from the limits of the process.
     pub fn new(core: &Core) -> Arc<Self> {
         Arc::new(Self {
+            flows: Flows::default(),
             access: Arc::clone(&core.access),
             memory: Arc::default(),
             memory_bytes: Budget::Requests.count(max_connections() / 2, REQUEST_BYTES) as u64 * REQUEST_BYTES,

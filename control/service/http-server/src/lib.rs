@@ -11,6 +11,7 @@ mod connection;
 pub mod content;
 pub mod error;
 pub mod fair;
+pub mod flows;
 mod gate;
 pub mod guard;
 pub mod incoming;

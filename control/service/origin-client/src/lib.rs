@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod advice;
+mod answers;
 mod bucket;
 mod ca_bundle;
 mod causes;
@@ -47,6 +48,7 @@ use object_store::path::Path;
 use velo_object::{ErrorCode, Failure, FailureCode};
 use velo_runtime::boxed;
 
+pub use answers::Delay;
 pub use bucket::{Bucket, UploadBody};
 pub use client::{client, client_builder, failed as request_failed, no_redirect_client};
 pub use digest::Digest;

@@ -171,6 +171,7 @@ impl Limit {
             }
             let delay = wait.min(MAX_SLEEP);
             if delay == MAX_SLEEP {
+                crate::answers::Delay::OwnLimit.record();
                 record_delay(url, "the limits of the section [origin] are reached", delay);
             }
             tokio::time::sleep(delay).await;

@@ -48,6 +48,7 @@ impl RetryBudget {
     pub(super) async fn wait(&mut self, error: RemoteError) -> Result<(), RemoteError> {
         let Some(delay) = self.next_delay(&error, random()) else { return Err(error) };
         self.backoff.next_delay();
+        crate::answers::Delay::Retry.record();
         tracing::debug!(%error, ?delay, "retrying a request");
         if let Some((url, reason)) = error.parts() {
             record_delay(url, reason, delay);

@@ -150,8 +150,7 @@ async fn accept_all(shared: Arc<Shared>, limits: Arc<AcceptLimits>, listener: Tc
         tokio::spawn(async move {
             set_tcp_options(&stream);
             if let Err(reason) = handle_connection(&shared, &limits, stream, address, permit).await {
-                shared.counters.refused.fetch_add(1, Ordering::Relaxed);
-                tracing::debug!(%address, %reason, "connection refused");
+                tracing::debug!(%address, %reason, "an incoming connection has failed");
             }
         });
     }
@@ -232,7 +231,16 @@ pub(super) async fn handle_circuit(
 }
 
 async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) -> Result<Incoming, String> {
-    let error_text = |error: std::io::Error| error.to_string();
+    let error_text = |error: std::io::Error| {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        if matches!(
+            cause,
+            Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)
+        ) {
+            shared.counters.refused.fetch_add(1, Ordering::Relaxed);
+        }
+        error.to_string()
+    };
     let mut first_byte = [0];
     if stream.peek(&mut first_byte).await.map_err(error_text)? == 0 {
         return Ok(Incoming::PortCheck);

@@ -73,6 +73,10 @@ envFrom: {{- toYaml . | nindent 2 }}
 env:
   - name: HOST_NAME
     valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+  - name: EVENT_POD_NAME
+    valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  - name: EVENT_POD_UID
+    valueFrom: {fieldRef: {fieldPath: metadata.uid}}
   {{- with .Values.etcd }}
   {{- if and .fenced (not .endpoints) }}
   {{- fail "etcd.fenced needs etcd.endpoints: list the URLs of etcd" }}

@@ -23,6 +23,7 @@ metadata:
   labels: {{- include "velo.labels" . | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ .Release.Name }}-token"], verbs: [get]}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
   - {apiGroups: [""], resources: [namespaces], resourceNames: ["{{ .Release.Namespace }}"], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -10,7 +10,8 @@ use velo_tests::{Cluster, Node, text};
 use super::{NAME, SMALL_FILE, Token, Upstream, call, is_refusal, put_model, spellings, write_model};
 
 /// The routes that any token with the right may call, because they show only its own part.
-const LISTINGS: [&str; 18] = [
+const LISTINGS: [&str; 19] = [
+    "transfers",
     "prefixes",
     "purges",
     "status",

@@ -6,7 +6,7 @@ use velo_tests::{Cluster, Node, Settings, wait_until};
 
 use super::{NAME, Token, Upstream, call, put_model};
 
-fn read_log(node: &Node, file: &str) -> String {
+pub(super) fn read_log(node: &Node, file: &str) -> String {
     std::fs::read_to_string(node.dir.join("data/audit").join(file)).unwrap_or_default()
 }
 

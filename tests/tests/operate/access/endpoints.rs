@@ -230,6 +230,9 @@ fn every_route_of_git_checks_its_right() {
     let refused = String::from_utf8_lossy(&push(&shared.reader).stderr).into_owned();
     assert!(refused.contains("may not write `team-a/code`"), "{refused}");
     assert!(push(&shared.writer).status.success());
+    velo_tests::wait_until("the audit log has the ref", || {
+        super::audit::read_log(node, "changes.jsonl").contains("refs/heads/new 0000")
+    });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use serde_json::json;
 use velo_tests::bucket::{request_as, settings};
 use velo_tests::content::{assert_same, random_file};
-use velo_tests::{Cluster, text};
+use velo_tests::{Cluster, text, wait_until};
 
 use super::laptop::Laptop;
 use super::{Token, write_model};
@@ -37,6 +37,9 @@ fn a_quota_counts_each_file_once_on_all_nodes_and_ports() {
     assert_eq!(used_bytes(&first, "a"), 800_000);
     first.fails(&["put", three, "--name", "a/model"], 1, "uses 0.8 MB of its quota of 1.0 MB");
     second.fails(&["put", three], 1, "quota");
+    let local = cluster.nodes[0].run(&["put", three, "--name", "a/local"]);
+    assert!(String::from_utf8_lossy(&local.stderr).contains("uses 0.8 MB of its quota"), "{local:?}");
+    first.json(&["get", &unnamed, text(&cluster.path("from the other node"))]);
     let upload = |key: &str, byte| {
         request_as(
             &cluster.nodes[0],
@@ -134,4 +137,23 @@ fn an_immutable_name_is_created_once_and_keeps_its_content() {
     assert!(statuses.contains(&200) && statuses.contains(&409), "{statuses:?}");
     cluster.nodes[0].ok(&["prefix", "set", "a/released", "--mutable"]);
     first.json(&["ref", "rm", "a/released:v1"]);
+}
+
+#[test]
+fn a_release_ends_the_copies_of_a_version_and_an_immutable_name_keeps_one() {
+    let cluster = Cluster::start(2);
+    let (_, laptop) = lead(&cluster, 0, "a");
+    let [old, new] = [1, 2].map(|seed| write_model(&cluster, &format!("model{seed}"), seed));
+    laptop.json(&["put", text(&old), "--name", "a/draft", "--copies", "2"]);
+    let one_version = used_bytes(&laptop, "a");
+    laptop.json(&["put", text(&new), "--name", "a/draft"]);
+    laptop.json(&["rm", "a/draft@1"]);
+    wait_until("only the new version counts", || used_bytes(&laptop, "a") == one_version);
+
+    laptop.json(&["prefix", "set", "a/released", "--immutable"]);
+    laptop.json(&["ref", "set", "a/released:v1", "a/draft@1"]);
+    wait_until("the release is pinned", || used_bytes(&laptop, "a/released") == one_version);
+    cluster.nodes.iter().for_each(|node| _ = node.ok(&["prune", "--all"]));
+    laptop.json(&["get", "a/released:v1", text(&cluster.path("copy"))]);
+    assert_same(&old, &cluster.path("copy"));
 }

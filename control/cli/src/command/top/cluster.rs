@@ -82,6 +82,7 @@ fn format_rollout(rollout: &RolloutProgress, columns: usize, paint: Paint) -> St
             output::bytes(rollout.saved_by_coding_bytes),
         );
     }
+    text.extend(rollout.summary.iter().map(|summary| format!("  {summary}\n")));
     let rows = rollout.slowest.iter().map(|node| {
         let (name, done) = (format!("  {}", node.name), format!("{} %", node.done_permille / 10));
         vec![name, node.zone.clone(), done, format_rate(node.bytes_per_s), node.reason.clone()]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use velo_api::{JobPhase, LiveSnapshot, MemberSummary, Sample, Severity, Transfer};
+use velo_api::{CauseKind, JobPhase, LiveSnapshot, MemberSummary, Sample, Severity, Transfer, TransferKind};
 use velo_context::output;
 use velo_context::table::{lay_out, wrap};
 use velo_peers::refs::is_internal;
@@ -91,6 +91,20 @@ fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
     !(is_small && later.state == JobPhase::Complete && earlier.state == JobPhase::Complete)
 }
 
+/// Names the other end of a transfer, and its limit.
+fn describe(transfer: &Transfer) -> String {
+    let caller = transfer.caller.as_deref().unwrap_or_default();
+    let end = match transfer.kind {
+        TransferKind::Job | TransferKind::Import => format_sources(transfer),
+        TransferKind::Download => format!("read by {caller}"),
+        TransferKind::Upload => caller.to_owned(),
+    };
+    match transfer.cause.as_ref().filter(|cause| cause.kind != CauseKind::Unknown) {
+        Some(cause) => format!("{end}; limited by {}", cause.text),
+        None => end,
+    }
+}
+
 /// The names of a transfer's sources, or their number if the names do not fit on one line. The table of nodes
 /// has their rates.
 fn format_sources(transfer: &Transfer) -> String {
@@ -104,7 +118,7 @@ fn format_sources(transfer: &Transfer) -> String {
 
 /// Selects one transfer per name to display. Also returns the number of small or internal transfers.
 fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
-    let mut by_name: BTreeMap<&str, &Transfer> = BTreeMap::new();
+    let mut by_name: BTreeMap<_, &Transfer> = BTreeMap::new();
     let mut hidden_count = 0;
     let mut in_order: Vec<&Transfer> = transfers.iter().collect();
     in_order.sort_by_key(|transfer| transfer.job);
@@ -115,7 +129,7 @@ fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, us
             hidden_count += 1;
             continue;
         }
-        let best = by_name.entry(&transfer.what).or_insert(transfer);
+        let best = by_name.entry((&transfer.what, transfer.kind as u8)).or_insert(transfer);
         if replaces(transfer, best) {
             *best = transfer;
         }
@@ -192,7 +206,7 @@ impl View {
                     }
                 };
                 let label = format_title(&transfer.what);
-                let from = transfer.error.clone().unwrap_or_else(|| format_sources(transfer));
+                let from = transfer.error.clone().unwrap_or_else(|| describe(transfer));
                 let size = output::bytes(transfer.total_bytes);
                 vec![label, size, paint.text(colour, &state), format_rate(speed(transfer)), time, from]
             });
@@ -254,6 +268,7 @@ mod tests {
             sources: 1,
             received_bytes: total_bytes,
             from: vec!["node1".to_owned()],
+            ..Transfer::default()
         }
     }
 

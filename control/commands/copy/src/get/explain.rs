@@ -1,14 +1,18 @@
 //! `velo get --explain`: a breakdown of the elapsed time.
 //!
 //! The command times its phases, and velod attributes the time of transfers to their bottlenecks. Together
-//! these add up to the wall time. The work of verifiers overlaps with it and is reported separately.
+//! these add up to the wall time. The work of verifiers overlaps with it and is reported separately. The causes come from the node's
+//! records of the transfer.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use serde::Serialize;
+use velo_api::{Cause, CauseKind, CauseTime, Transfer, TransferKind, redact_url, routes};
+use velo_context::node::Node;
 use velo_context::output;
 use velo_context::progress::Progress;
-use velo_socket::{Client, Status};
+use velo_socket::Status;
 
 use super::Traffic;
 
@@ -33,6 +37,8 @@ pub struct Explanation {
     verifiers: Verifiers,
     /// Whether other transfers ran concurrently, which makes the breakdown an estimate.
     others: bool,
+    /// The measured limits, the longest first.
+    causes: Vec<CauseTime>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -48,23 +54,90 @@ struct Verifiers {
     write_seconds: f64,
 }
 
-/// velod's counters at the start of the command.
-pub struct Explain(Status);
+/// The state at the start of the command. A server shows no counters of velod.
+pub struct Explain {
+    status: Status,
+    /// The name or URL, as the records have it.
+    what: String,
+    earlier: HashSet<u64>,
+}
+
+fn status(node: &Node) -> anyhow::Result<Status> {
+    Ok(if node.remote.is_some() { Status::default() } else { node.velod()?.status()? })
+}
+
+/// A node of an earlier release has no records.
+fn records(node: &Node) -> Vec<Transfer> {
+    node.control().and_then(|control| control.send(routes::ListTransfers::request())).unwrap_or_default()
+}
+
+fn describe(cause: &Cause) -> String {
+    match cause.kind {
+        CauseKind::Unknown => cause.text.clone(),
+        kind => format!("{}: {}", cause.text, kind.remedy()),
+    }
+}
 
 impl Explain {
-    /// Records the state before a transfer.
-    pub fn begin(velod: &mut Client) -> anyhow::Result<Self> {
-        Ok(Self(velod.status()?))
+    /// Records the state before the transfer of a name, an id or a URL.
+    pub fn begin(node: &Node, what: &str) -> anyhow::Result<Self> {
+        let earlier = records(node)
+            .into_iter()
+            .filter(|record| !record.state.is_active())
+            .map(|record| record.job)
+            .collect();
+        Ok(Self {
+            status: status(node)?,
+            what: if what.contains("://") { redact_url(what) } else { what.to_owned() },
+            earlier,
+        })
+    }
+
+    fn own_records(&self, node: &Node) -> Vec<Transfer> {
+        let mut records = records(node);
+        records.retain(|record| {
+            let is_own_kind = match record.kind {
+                TransferKind::Job => node.remote.is_none(),
+                TransferKind::Download => node.remote.is_some(),
+                kind => kind == TransferKind::Import,
+            };
+            is_own_kind && !self.earlier.contains(&record.job)
+        });
+        // The record for an id has one of its names.
+        if records.iter().any(|record| record.what == self.what) {
+            records.retain(|record| record.what == self.what);
+        }
+        records
+    }
+
+    /// Names the limit of a transfer that has failed or was interrupted.
+    pub fn report_failure(&self, node: &Node) {
+        if let Some(cause) = self.own_records(node).into_iter().find_map(|record| record.cause) {
+            node.output.warn(format!("the transfer was limited by {}", describe(&cause)));
+        }
     }
 
     /// Explains the transfer since the start.
-    pub fn end(
-        self,
-        velod: &mut Client,
-        progress: &Progress,
-        traffic: &Traffic,
-    ) -> anyhow::Result<Explanation> {
-        Ok(explain(&self.0, &velod.status()?, progress.phase_times(), traffic))
+    pub fn end(&self, node: &Node, progress: &Progress, traffic: &Traffic) -> anyhow::Result<Explanation> {
+        let mut explanation = explain(&self.status, &status(node)?, progress.phase_times(), traffic);
+        if node.remote.is_some() {
+            explanation.parts = progress
+                .phase_times()
+                .map(|(phase, time)| Part { what: phase.to_owned(), seconds: time.as_secs_f64() })
+                .collect();
+        }
+        for time in self.own_records(node).into_iter().flat_map(|record| record.causes) {
+            match explanation
+                .causes
+                .iter_mut()
+                .find(|known| (known.cause.kind, &known.cause.node) == (time.cause.kind, &time.cause.node))
+            {
+                Some(known) => known.ms += time.ms,
+                None => explanation.causes.push(time),
+            }
+        }
+        explanation.causes.sort_by_key(|time| std::cmp::Reverse(time.ms));
+        Ok(explanation)
     }
 }
 
@@ -114,6 +187,7 @@ fn explain<'a>(
             write_seconds: increase("verifier_write_microseconds_total") as f64 / 1e6,
         },
         others: increase("jobs_started_total") > traffic.jobs || metric_value(before, "jobs_running") > 0,
+        causes: Vec::new(),
     }
 }
 
@@ -136,15 +210,14 @@ impl Explanation {
                 output::seconds(write_seconds),
             );
         }
-        let [peers, wire] = [0, 1].map(|wait| {
-            self.parts.iter().filter(|part| part.what == WAITS[wait].1).map(|part| part.seconds).sum::<f64>()
-        });
-        if peers + wire > 1.0 && peers + wire > self.seconds / 2.0 {
-            text += if peers > wire {
-                "\nThe sources were busy, or a rate limit set the speed.\nRun `velo doctor` here and on the sources: it shows the limits of a node."
-            } else {
-                "\nThe network, a slow source or a rate limit set the speed.\n`velo bench --peer NODE` measures a link, and `velo doctor` shows the limits of a node."
-            };
+        for CauseTime { cause, ms } in
+            self.causes.iter().filter(|time| time.ms as f64 >= (100.0 * self.seconds).max(1000.0))
+        {
+            text += &format!(
+                "\nFor {}, the limit was {}.",
+                output::seconds(*ms as f64 / 1000.0),
+                describe(cause)
+            );
         }
         if self.others {
             text += "\nother transfers ran at the same time: they are in these figures, too";
@@ -182,10 +255,10 @@ mod tests {
                 && (part("writing") - 0.3).abs() < 1e-9
         );
         assert!(!explained.others);
-        assert!(explained.text().contains("velo bench"));
-        let limited = status(&[(&wait("wire"), 5_500_000), (&wait("peers"), 3_500_000)]);
+        assert!(!explained.text().contains("the limit was"), "a wait proves no cause");
+        let causes = vec![CauseTime { cause: Cause::new(CauseKind::Disk, "gpu-7", "busy"), ms: 4_000 }];
         assert!(
-            explain(&before, &limited, phases.into_iter(), &traffic).text().contains("sources were busy")
+            Explanation { causes, ..explained }.text().contains("the disk of gpu-7 (busy): use a faster")
         );
         let without_transfers = explain(&before, &before, phases.into_iter(), &Traffic::default());
         assert!((without_transfers.seconds - 4.5).abs() < 1e-9 && without_transfers.parts.len() == 2);

@@ -1,4 +1,4 @@
-//! Combines overviews. Only the lists of nodes and receivers grow with the size of the cluster.
+//! Combines overviews. Only the lists of nodes, receivers and timelines grow with the size of the cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,9 +6,12 @@ use std::collections::btree_map::Entry;
 use std::mem::take;
 
 use super::{NodeList, Overview, RolloutProgress, SharedProblem};
+use crate::{Cause, CauseKind, Timeline};
 
 /// Maximum number of rollouts, policies, repositories and problems.
 const MAX_ENTRIES: usize = 100;
+/// Number of rollouts that keep the timelines of all nodes.
+const MAX_PICTURES: usize = 4;
 /// Maximum number of nodes that an entry names.
 const MAX_NAMED: usize = 5;
 /// Maximum number of failed nodes among them, so that slow nodes stay visible.
@@ -22,6 +25,10 @@ fn add(total: &mut u64, value: u64) {
 
 fn min_known(a: Option<u64>, b: Option<u64>) -> Option<u64> {
     a.into_iter().chain(b).min()
+}
+
+fn speed(timeline: &Timeline) -> impl Ord {
+    (timeline.done_permille, Reverse(timeline.elapsed_ms), &timeline.node)
 }
 
 /// Merges the entries with equal keys, and sorts the result by key.
@@ -108,6 +115,7 @@ impl Overview {
         self.rollouts.sort_by_key(|rollout| {
             (rollout.complete == rollout.nodes, rollout.idle_s.unwrap_or(u64::MAX), Reverse(rollout.nodes))
         });
+        self.rollouts.iter_mut().skip(MAX_PICTURES).for_each(|rollout| rollout.timelines.truncate(1));
         self.policies.sort_by_key(|policy| policy.present);
         self.repositories.sort_by_key(|repository| Reverse(repository.behind_ms));
         self.problems.sort_by_key(|problem| (problem.severity, Reverse(problem.nodes.count)));
@@ -124,6 +132,7 @@ impl Overview {
     /// Computes the figures that need the reports of all nodes. The result cannot be merged again.
     pub fn finish(mut self, at_ms: u64) -> Self {
         for rollout in &mut self.rollouts {
+            rollout.summary = rollout.summarise();
             let (sources, receivers) = (take(&mut rollout.sources), take(&mut rollout.receivers));
             let (mut from_peers, mut tracked) = (0, 0);
             for (source, bytes) in sources {
@@ -138,7 +147,24 @@ impl Overview {
 }
 
 impl RolloutProgress {
-    fn merge(&mut self, other: Self) {
+    fn summarise(&self) -> Option<String> {
+        let Cause { kind, text, .. } = self.cause.as_ref()?;
+        let verb = if self.complete + self.failed < self.nodes { "is" } else { "was" };
+        let remedy = if *kind == CauseKind::Unknown { String::new() } else { format!(": {}", kind.remedy()) };
+        Some(format!("The slowest node, {}, {verb} limited by {text}{remedy}.", self.timelines.first()?.node))
+    }
+
+    fn merge(&mut self, mut other: Self) {
+        // The slowest timeline stays first.
+        if other
+            .timelines
+            .first()
+            .is_some_and(|first| self.timelines.first().is_none_or(|own| speed(first) < speed(own)))
+        {
+            std::mem::swap(&mut self.timelines, &mut other.timelines);
+            self.cause = other.cause;
+        }
+        self.timelines.extend(other.timelines);
         self.name = self.name.take().max(other.name);
         self.followed |= other.followed;
         self.size_bytes = self.size_bytes.max(other.size_bytes);
@@ -160,6 +186,7 @@ impl RolloutProgress {
     }
 
     fn truncate(&mut self) {
+        self.timelines.sort_by(|a, b| speed(a).cmp(&speed(b)));
         self.slowest.sort_by_cached_key(|node| (!node.failed, node.done_permille, node.name.clone()));
         let failures = self.slowest.partition_point(|node| node.failed);
         self.slowest.drain(failures.min(MAX_NAMED_FAILURES)..failures);

@@ -80,7 +80,7 @@ pub struct ZoneTraffic {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RolloutProgress {
-    /// Id of the content.
+    /// Id of the content, or its URL.
     pub id: String,
     /// Its name or URL, if it has one.
     pub name: Option<String>,
@@ -112,6 +112,12 @@ pub struct RolloutProgress {
     pub saved_by_coding_bytes: u64,
     /// The unfinished nodes with the least progress. Failed nodes are first.
     pub slowest: Vec<Straggler>,
+    /// A sentence that says what limits the slowest node, and what to change.
+    pub summary: Option<String>,
+    /// The cause on the slowest node.
+    pub cause: Option<crate::Cause>,
+    /// The course on each node, the slowest first. Only the first four rollouts have all of them.
+    pub timelines: Vec<crate::Timeline>,
     /// Between nodes only: bytes by the short id of the largest sources.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, u64>,

@@ -3,8 +3,8 @@
 use super::payload::{JobEvents, Json};
 use crate::{
     FetchRequest, IntervalQuery, JobView, LookupReply, OriginPut, OriginPutReply, PlanRequest, PlanView,
-    PullReply, PullRequest, ReadPlan, ReadView, SourcesQuery, SourcesReply, SourcesRequest, WarmRequest,
-    WarmView,
+    PullReply, PullRequest, ReadPlan, ReadView, SourcesQuery, SourcesReply, SourcesRequest, Transfer,
+    WarmRequest, WarmView,
 };
 
 routes! {
@@ -15,6 +15,9 @@ routes! {
     ///
     /// Errors: `not_found`, `ambiguous`.
     Pull: POST "/v1/pull", On(Read), Reads, json(PullRequest) -> Json<PullReply>;
+
+    /// Lists the [records](../operation/slow-transfers.md) of the running transfers, and of those in the last hour.
+    ListTransfers: GET "/v1/transfers", On(Observe), Reads -> Json<Vec<Transfer>>;
 
     /// Lists the jobs of this node.
     ListJobs: GET "/v1/jobs", On(Observe), Reads -> Json<Vec<JobView>>;

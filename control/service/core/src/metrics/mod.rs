@@ -1,6 +1,7 @@
 //! The metrics of velo-control, together with those of velod under the prefix `velo_`.
 
 mod dataplane;
+mod diagnosis;
 mod help;
 mod loops;
 
@@ -14,6 +15,8 @@ use prometheus::{
 use velo_peers::membership::PeerState;
 use velo_runtime::health::Health;
 use velo_socket::Status;
+
+pub use self::diagnosis::Diagnosis;
 
 /// A storage tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,6 +183,8 @@ pub struct Metrics {
     pub rollouts_behind: IntGauge,
     /// Access tokens that are due for rotation.
     pub tokens_expiring: IntGauge,
+    /// The causes of slow transfers, and the problems that only the sampler finds.
+    pub diagnosis: Diagnosis,
     /// Requests that got the status 429 because the node was overloaded.
     pub http_throttled: IntCounter,
     /// Peers that are much slower than others under load.
@@ -401,6 +406,7 @@ impl Metrics {
                 "Names of the cluster with fewer copies than their policy requires",
             ),
             rollouts_behind: gauge("rollouts_behind", "Followed names whose current version this node lacks"),
+            diagnosis: Diagnosis::register(&registry),
             tokens_expiring: gauge("tokens_expiring", "Access tokens that are due for rotation"),
             http_throttled: counter(
                 "http_throttled_total",

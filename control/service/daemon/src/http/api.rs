@@ -18,6 +18,7 @@ use velo_core::resolve::ResolveError;
 use velo_object::{Failure, FailureCode, IdPrefix, NodeId, ObjectId, ObjectKind};
 use velo_peers::membership::{Liveness, RosterEntry};
 use velo_peers::refs::{Change, Conflict, Lost, REPOSITORIES, RefError, RefName, RefState, is_internal};
+use velo_peers::replication::{CopyRequirement, Requester, ShareKey};
 use velo_peers::retention::NamePattern;
 
 use super::handler::{Input, JsonResult};
@@ -311,6 +312,18 @@ fn record_change(app: &App, state: &RefState) {
     app.services.access.authors.record(state.name(), state.current.value(), app.caller.who());
 }
 
+/// Keeps a copy of a version. Its content may be cache, and an immutable name cannot be pointed elsewhere later.
+async fn keep_version(app: &App, name: &RefName, id: ObjectId, version: u64) -> Result<(), ApiError> {
+    let policies = &app.services.replication.id_policies;
+    let requester = Requester::Version { name: name.clone(), after: version.saturating_sub(1) };
+    if !policies.shares_of(id).contains_key(&requester) {
+        let one_copy = CopyRequirement::new(1, Default::default()).map_err(ApiError::invalid)?;
+        policies.set_share(ShareKey { id, requester }, Some(one_copy), false).await?;
+        app.services.placer.hurry(id);
+    }
+    Ok(())
+}
+
 pub(super) async fn put_ref(
     app: App,
     Input { path: text, body: request, .. }: Input<routes::SetRef>,
@@ -338,6 +351,7 @@ pub(super) async fn put_ref(
     // The copies come first, so that the loss of this node cannot leave the name without content.
     let quorum = app.services.placer.prepare_write(&name, id).await.map_err(unreachable)?;
     app.services.leaving.before_naming(&name, id).await.map_err(super::leaving::not_handed_over)?;
+    let is_immutable = mutable.is_err();
     // The voters decide which of several writers creates an immutable name.
     let change =
         Change { name: name.clone(), id: Some(id), expect: mutable.map_or(Some(0), |()| request.expect) };
@@ -345,6 +359,9 @@ pub(super) async fn put_ref(
     record_change(&app, &entry);
     let put = crate::entitlements::put_owner(&app.caller);
     app.services.retention.collector.rules.handle_written(&name, id, &put).await;
+    if is_immutable {
+        keep_version(&app, &name, id, entry.current.value().version).await?;
+    }
     if let Some(quorum) = quorum {
         app.services
             .placer
@@ -422,7 +439,11 @@ pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Reso
     let resolved = find_reference(app, reference).await?;
     let id: ObjectId = resolved.id.parse().map_err(ApiError::invalid)?;
     match &resolved.name {
-        Some(name) => remember_version(app, name, id),
+        Some(name) => {
+            remember_version(app, name, id);
+            app.caller.name_transfers();
+            app.services.live.records.note_request(id, reference, app.caller.who());
+        }
         None => app.entitlements.require(&app.caller, id, app.right).await?,
     }
     Ok(resolved)

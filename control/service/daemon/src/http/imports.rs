@@ -89,6 +89,8 @@ pub(super) async fn start(
         ImportQuery { .. } => Mode::Store,
     };
     let import = app.services.imports.start(source, mode);
+    app.caller.name_transfers();
+    import.caller.get_or_init(|| app.caller.who());
     app.entitlements.set_owner(&app.caller, Operation::Import(import.number));
     Ok(Json(view(&app, &import)))
 }

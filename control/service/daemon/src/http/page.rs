@@ -52,6 +52,15 @@ pub(super) async fn cluster_script(_: App, _: Input<routes::GetClusterScript>) -
     static_response("text/javascript; charset=utf-8", include_str!("page/cluster.js"))
 }
 
+pub(super) async fn transfers(
+    app: App,
+    _: Input<routes::ListTransfers>,
+) -> axum::Json<Vec<velo_api::Transfer>> {
+    let mut transfers = app.services.live.current_transfers().await;
+    transfers.retain(|transfer| super::visibility::shows(&app.caller, &transfer.what));
+    axum::Json(transfers)
+}
+
 pub(super) async fn names_script(_: App, _: Input<routes::GetNamesScript>) -> Response {
     static_response("text/javascript; charset=utf-8", include_str!("page/names.js"))
 }

@@ -30,6 +30,7 @@ pub(super) async fn advance(
     {
         app.caller.require_mutable(name)?;
     }
+    app.caller.name_transfers();
     let view = app.puts.advance(&app.caller, name.as_ref(), id, request.size_bytes).await?;
     if view.is_complete() {
         app.services.leaving.after_write().await.map_err(super::leaving::not_handed_over)?;

@@ -88,6 +88,7 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(page::names_script),
         bind(page::overview),
         bind(page::script),
+        bind(page::transfers),
         bind(prefixes::list),
         bind(prefixes::release),
         bind(prefixes::set),

@@ -1,17 +1,8 @@
-//! Attributes two figures that velod counts for the whole node to its jobs: the bottleneck, and the bytes
-//! that coding saves. Both are estimates while several jobs run.
+//! Attributes the bytes that coding saves on the whole node to its jobs. That is an estimate while several jobs run.
 
 use std::collections::HashMap;
 
 use velo_socket::{JobId, JobStatus, Status};
-
-/// velod's counters of wait times, with their descriptions.
-const WAITS: [(&str, &str); 4] = [
-    ("transfer_microseconds_total{waiting_for=\"peers\"}", "waiting for busy peers or a rate limit"),
-    ("transfer_microseconds_total{waiting_for=\"verify\"}", "waiting for its processor or disk"),
-    ("transfer_microseconds_total{waiting_for=\"disk\"}", "waiting for its disk"),
-    ("transfer_microseconds_total{waiting_for=\"wire\"}", "waiting for the network"),
-];
 
 /// The state between samples.
 #[derive(Default)]
@@ -21,8 +12,6 @@ pub(super) struct Efficiency {
     coding_share: f64,
     /// Received and saved bytes.
     jobs: HashMap<JobId, (u64, u64)>,
-    /// The main cause of waits in the last interval.
-    pub(super) bottleneck: Option<&'static str>,
 }
 
 impl Efficiency {
@@ -32,10 +21,6 @@ impl Efficiency {
             let value: u64 = series.map(|(_, value)| value).sum();
             value.saturating_sub(self.counters.insert(prefix, value).unwrap_or(0))
         };
-        let waits = WAITS.map(|(counter, description)| (increase(counter), description));
-        let longest = waits.into_iter().filter(|(us, _)| *us > 0).max().map(|(_, description)| description);
-        let is_limited = increase("swarm_put_off_total") > 0;
-        self.bottleneck = if is_limited { Some("waiting for a rate limit of its sources") } else { longest };
         let (saved, received) =
             (increase("coding_received_saved_bytes_total"), increase("fabric_received_bytes_total"));
         if received > 0 {

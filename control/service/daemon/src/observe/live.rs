@@ -1,25 +1,28 @@
 //! Samples the state of the node every two seconds for the live page and `velo top`, and keeps one hour of
 //! history.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
-use velo_api::{Link, LiveSnapshot, MemberSummary, PeerState, Problem, Sample, TierStats, Transfer};
+use velo_api::{
+    Cause, CauseKind, Link, LiveSnapshot, MemberSummary, PeerState, Problem, Sample, Severity, TierStats,
+    Transfer, TransferKind,
+};
 use velo_core::cluster::Cluster;
 use velo_core::metrics::{Lookups, Metrics};
 use velo_core::velod::{self, Velod, VelodError};
-use velo_object::{NodeId, ObjectId};
-use velo_peers::refs::{Refs, is_internal};
+use velo_object::NodeId;
 use velo_runtime::now_ms;
-use velo_socket::{JobId, JobState, JobStatus, Status, TransferCounter};
-use velo_upstream::imports::Urls;
+use velo_socket::Status;
 
+use crate::observe::causes::Causes;
 use crate::observe::efficiency::Efficiency;
 use crate::observe::problems::{self, ErrorCounts};
+use crate::observe::records::Records;
 use crate::observe::reports::ReportProblems;
 use crate::observe::slow_peers::PeerRates;
 
@@ -32,15 +35,8 @@ const LOOKUP_WINDOW_SAMPLES: usize = HISTORY_SAMPLES / 4;
 const LINK_WINDOW_SAMPLES: usize = 5;
 /// Time for which a problem is reported after it was last seen.
 const PROBLEM_WINDOW: Duration = Duration::from_secs(120);
-/// Number of finished transfers of each size class that are displayed, and their retention.
-const MAX_FINISHED: usize = 50;
-const FINISHED_RETENTION: Duration = Duration::from_secs(300);
-/// Size from which a transfer counts as large.
-pub(super) const LARGE_BYTES: u64 = 1_000_000;
-/// Maximum number of sources listed for a transfer.
-const MAX_LISTED: usize = 8;
-/// Weight of the newest sample in a transfer's moving average, which spans about ten seconds.
-const EWMA_WEIGHT: f64 = 0.25;
+/// Time for which the stream shows a finished transfer.
+const FINISHED_VISIBLE: Duration = Duration::from_secs(300);
 
 /// The sampler and its history.
 pub(crate) struct Live {
@@ -48,8 +44,10 @@ pub(crate) struct Live {
     velod: Velod,
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
-    names: Arc<Mutex<Refs>>,
-    urls: Arc<Urls>,
+    pub(crate) records: Records,
+    pub(crate) causes: Causes,
+    /// The last CPU quota that has limited a transfer, with its time.
+    quota: Mutex<Option<(Instant, Cause)>>,
     services: Vec<Arc<dyn ReportProblems>>,
     history: Mutex<VecDeque<Sample>>,
     /// The tier counters at each recent sample.
@@ -67,8 +65,7 @@ impl Live {
     /// Creates a sampler that also collects the problems of `services`.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
-        names: Arc<Mutex<Refs>>,
-        urls: Arc<Urls>,
+        records: Records,
         services: Vec<Arc<dyn ReportProblems>>,
     ) -> Self {
         let peers = cluster.peers();
@@ -76,9 +73,10 @@ impl Live {
             node: cluster.node,
             velod: peers.velod,
             metrics: peers.metrics,
+            causes: Causes::new(Arc::clone(&cluster)),
+            quota: Mutex::default(),
             cluster,
-            names,
-            urls,
+            records,
             services,
             history: Mutex::default(),
             lookups: Mutex::default(),
@@ -109,7 +107,39 @@ impl Live {
     /// Returns all current problems, most severe first.
     pub(crate) fn problems(&self, velod: &Result<Status, VelodError>) -> Vec<Problem> {
         let earlier_counts = self.error_counts.lock().front().map(|(_, counts)| *counts);
-        problems::find(&self.cluster, &self.services, &self.slow_peers(), velod, earlier_counts)
+        let mut problems =
+            problems::find(&self.cluster, &self.services, &self.slow_peers(), velod, earlier_counts);
+        if let Some((_, cause)) = self.quota.lock().as_ref().filter(|(at, _)| at.elapsed() < PROBLEM_WINDOW) {
+            let text = format!("transfers are limited by {}: {}", cause.text, cause.kind.remedy());
+            problems.insert(
+                problems.partition_point(|problem| problem.severity < Severity::Warning),
+                Problem { severity: Severity::Warning, text },
+            );
+        }
+        problems
+    }
+
+    /// Brings the records up to date, and returns all of them.
+    pub(crate) async fn current_transfers(&self) -> Vec<Transfer> {
+        self.records.refresh().await;
+        self.records.list(Duration::MAX)
+    }
+
+    /// Measures the host, and gives each running transfer its cause.
+    async fn diagnose(&self, status: &Status, is_sending: bool) {
+        let demand = self.records.demand();
+        self.causes.measure(status, is_sending || demand.is_some()).await;
+        let strain = self.causes.strain();
+        if let Some(cause) = strain.clone().filter(|cause| cause.kind == CauseKind::CpuQuota) {
+            *self.quota.lock() = Some((Instant::now(), cause));
+        }
+        let Some(demand) = demand else { return };
+        let download = self.causes.of_downloads(status, demand.source, demand.waits_for_origin).await;
+        self.records.charge(|kind, peers| match kind {
+            TransferKind::Job | TransferKind::Import => download.clone(),
+            TransferKind::Download => self.causes.of_client(peers).or_else(|| download.clone()),
+            TransferKind::Upload => strain.clone(),
+        });
     }
 
     /// Returns the ids of the slow peers.
@@ -181,10 +211,6 @@ impl Live {
 struct PreviousSample {
     counters: HashMap<String, u64>,
     peers: HashMap<NodeId, (u64, u64)>,
-    /// Progress, and rate in bytes per second.
-    jobs: HashMap<JobId, (TransferCounter, f64)>,
-    /// Cached display names of jobs.
-    names: HashMap<JobId, String>,
     cache: u64,
     origin: u64,
 }
@@ -196,18 +222,30 @@ impl Live {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut last_sample, mut peer_rates, mut last_tick) = (None, PeerRates::default(), Instant::now());
         loop {
-            ticker.tick().await;
+            tokio::select! {
+                _ = ticker.tick() => {}
+                () = self.causes.watch_threads() => {}
+            }
             let status = self.velod.status().await;
-            let jobs = if status.is_ok() { self.velod.jobs().await.unwrap_or_default() } else { Vec::new() };
+            let jobs = self.records.refresh().await;
             let elapsed_s = last_tick.elapsed().as_secs_f64().max(0.001);
             last_tick = Instant::now();
             if let Ok(status) = &status {
                 self.efficiency.lock().sample(status, &jobs);
             }
-            let snapshot = self.build_snapshot(status.as_ref().ok(), jobs, &mut last_sample, elapsed_s);
+            let mut snapshot = self.build_snapshot(status.as_ref().ok(), &mut last_sample, elapsed_s);
+            if let Ok(status) = &status {
+                self.diagnose(status, !snapshot.rates.sent.is_empty()).await;
+            }
+            snapshot.transfers = self.records.list(FINISHED_VISIBLE);
             let received: Vec<_> =
                 snapshot.links.iter().map(|link| (link.node.clone(), link.received)).collect();
-            self.record_slow_peers(peer_rates.sample(&received));
+            // A node that is slow itself cannot judge its peers.
+            self.record_slow_peers(if self.causes.strain().is_none() {
+                peer_rates.sample(&received)
+            } else {
+                Vec::new()
+            });
             self.record_link_rates(received);
             self.metrics.slow_sources.set(self.slow_peers().len() as i64);
             let problems = self.problems(&status);
@@ -233,7 +271,6 @@ impl Live {
     fn build_snapshot(
         &self,
         velod: Option<&Status>,
-        jobs: Vec<JobStatus>,
         last_sample: &mut Option<PreviousSample>,
         elapsed_s: f64,
     ) -> LiveSnapshot {
@@ -284,7 +321,7 @@ impl Live {
             }
         });
         let links = links.collect();
-        let transfers = self.summarize_transfers(jobs, previous.as_ref(), &mut next, elapsed_s);
+
         *last_sample = velod.map(|_| next);
         let measured = velod.is_some() && previous.is_some();
         let (mut members_up, mut members) = (0, 0);
@@ -306,132 +343,9 @@ impl Live {
             members,
             store_used_bytes: status.gauge("store_used_bytes"),
             store_free_bytes: velod::store_free_bytes(status),
-            transfers,
+            transfers: Vec::new(),
             links,
             problems: Vec::new(),
         }
-    }
-
-    /// Returns the active transfers, then the recently finished ones, each newest first.
-    fn summarize_transfers(
-        &self,
-        jobs: Vec<JobStatus>,
-        previous: Option<&PreviousSample>,
-        next: &mut PreviousSample,
-        elapsed_s: f64,
-    ) -> Vec<Transfer> {
-        let is_active = |job: &JobStatus| matches!(job.state, JobState::Running | JobState::Waiting);
-        let (mut listed, mut finished): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_active);
-        // Job ids are based on the start time.
-        let cutoff_ms = now_ms().saturating_sub(FINISHED_RETENTION.as_millis() as u64);
-        finished.retain(|job| job.job + job.elapsed_ms >= cutoff_ms);
-        listed.extend(latest_finished(finished, |job| job.total_bytes));
-        listed.reverse();
-        listed.sort_by_key(|job| !is_active(job));
-        let transfer = |job: JobStatus| {
-            let old = previous.and_then(|previous| previous.jobs.get(&job.job).copied());
-            let mut counter = old.map(|old| old.0).unwrap_or_default();
-            let previous_bytes = counter.done_bytes();
-            counter.update(&job);
-            let new_bytes = counter.done_bytes().saturating_sub(previous_bytes) as f64;
-            let average_rate = match old {
-                Some((_, average_rate)) if average_rate > 0.0 => {
-                    average_rate + EWMA_WEIGHT * (new_bytes / elapsed_s - average_rate)
-                }
-                Some(_) => new_bytes / elapsed_s,
-                None => initial_rate(new_bytes, job.elapsed_ms),
-            };
-            next.jobs.insert(job.job, (counter, average_rate));
-            let name = previous.and_then(|previous| previous.names.get(&job.job).cloned());
-            let title = name.unwrap_or_else(|| self.display_name(&job.roots));
-            next.names.insert(job.job, title.clone());
-            let remaining_bytes = job.total_bytes.saturating_sub(job.done_bytes) as f64;
-            let running = job.state == JobState::Running;
-            let mut sources = job.sources.clone();
-            sources.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
-            let contributors = sources.iter().filter(|(_, bytes)| *bytes > 0);
-            Transfer {
-                job: job.job,
-                what: title,
-                state: (&job.state).into(),
-                error: if let JobState::Failed(error) = &job.state {
-                    Some(error.message.clone())
-                } else {
-                    None
-                },
-                total_bytes: job.total_bytes,
-                done_bytes: job.done_bytes,
-                bytes_per_s: if running { average_rate as u64 } else { 0 },
-                left_s: (running && average_rate >= 1.0 && job.total_bytes > 0)
-                    .then(|| (remaining_bytes / average_rate).ceil() as u64),
-                elapsed_ms: job.elapsed_ms,
-                sources: job.sources.len() as u64,
-                received_bytes: job.received_bytes,
-                from: contributors.take(MAX_LISTED).map(|(node, _)| self.cluster.name_of(node)).collect(),
-            }
-        };
-        listed.into_iter().map(transfer).collect()
-    }
-
-    /// Returns the name or URL of one of the roots, or else the id of the first.
-    fn display_name(&self, roots: &[ObjectId]) -> String {
-        let names = self.names_of(&roots.iter().copied().collect());
-        let name = roots.iter().filter_map(|root| names.get(root)).min_by_key(|name| is_internal(name));
-        name.cloned().or_else(|| roots.first().map(ToString::to_string)).unwrap_or_default()
-    }
-
-    /// Finds a name, or else a URL, for each id. Users' names take precedence over internal ones.
-    pub(super) fn names_of(&self, ids: &HashSet<ObjectId>) -> HashMap<ObjectId, String> {
-        let mut names: HashMap<ObjectId, String> = HashMap::new();
-        for state in self.names.lock().iter_live() {
-            if let Some(id) = state.current.value().id.filter(|id| ids.contains(id))
-                && names.get(&id).is_none_or(|name| is_internal(name))
-            {
-                names.insert(id, state.current.record.name.to_string());
-            }
-        }
-        let urls = ids.iter().filter_map(|id| Some((*id, self.urls.get(&id.blob)?)));
-        urls.chain(names).collect()
-    }
-}
-
-/// Keeps the latest [`MAX_FINISHED`] small and large transfers, in order. The limits are separate, so that
-/// many small transfers do not displace a large one.
-fn latest_finished<T>(mut finished: Vec<T>, size_of_job: impl Fn(&T) -> u64) -> Vec<T> {
-    let (mut small, mut large) = (0, 0);
-    finished.reverse();
-    finished.retain(|job| {
-        let count = if size_of_job(job) < LARGE_BYTES { &mut small } else { &mut large };
-        *count += 1;
-        *count <= MAX_FINISHED
-    });
-    finished.reverse();
-    finished
-}
-
-/// The first estimate of a transfer's bytes per second. A burst in its first milliseconds would distort the
-/// average for a long time.
-fn initial_rate(bytes: f64, elapsed_ms: u64) -> f64 {
-    bytes / Duration::from_millis(elapsed_ms).max(SAMPLE_INTERVAL).as_secs_f64()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn small_transfers_do_not_displace_a_large_one() {
-        let sizes: Vec<u64> = [126_000_000].into_iter().chain(1..=200).collect();
-        let retained = latest_finished(sizes, |bytes| *bytes);
-        assert_eq!(
-            (retained.len(), retained[0], retained[MAX_FINISHED]),
-            (MAX_FINISHED + 1, 126_000_000, 200)
-        );
-    }
-
-    #[test]
-    fn an_initial_burst_does_not_inflate_the_rate() {
-        assert!(initial_rate(2e6, 10) <= 1e6);
-        assert!((initial_rate(8e6, 4_000) - 2e6).abs() < 1.0);
     }
 }

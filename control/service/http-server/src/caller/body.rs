@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::Caller;
 use crate::fair::Lease;
+use crate::flows::{self, Client, Part};
 
 /// The longest wait for a turn. A body that nobody polls could hold one.
 const TURN_TIMEOUT: Duration = Duration::from_millis(250);
@@ -46,11 +47,43 @@ struct GuardedBody {
     body: Body,
     caller: Caller,
     direction: Direction,
+    /// The size, if the body counts as a transfer.
+    flow_bytes: Option<u64>,
     turn: Option<BoxFuture<'static, ()>>,
 }
 
-pub(super) fn guard(body: Body, caller: &Caller, direction: Direction) -> Body {
-    Body::new(GuardedBody { body, caller: caller.clone(), direction, turn: None })
+pub(super) fn guard(body: Body, caller: &Caller, direction: Direction, size_bytes: Option<u64>) -> Body {
+    let flow_bytes = size_bytes.filter(|bytes| *bytes >= flows::MIN_BYTES);
+    Body::new(GuardedBody { body, caller: caller.clone(), direction, flow_bytes, turn: None })
+}
+
+impl Caller {
+    fn client(&self) -> Client {
+        (self.who(), self.0.addresses.map(|addresses| addresses.peer.ip()))
+    }
+
+    /// Gives the client's next transfers by id the name or URL of this request.
+    pub fn name_transfers(&self) {
+        let target = self.0.notes.lock().target.clone();
+        target.into_iter().for_each(|target| self.0.gate.flows.set_last_name(self.client(), target));
+    }
+
+    fn join_flow(&self, direction: Direction, bytes: u64) -> Option<Part> {
+        let flows = &self.0.gate.flows;
+        let client = self.client();
+        let notes = self.0.notes.lock();
+        let subject =
+            notes.target.clone().or_else(|| flows.last_name(&client).filter(|_| self.0.port == "api"));
+        // The space keeps it from passing for a name.
+        let subject = subject.unwrap_or_else(|| {
+            format!("{} {}", self.0.port, velo_peers::access::Secret::redact(&notes.request))
+        });
+        flows.join(
+            (client, subject, matches!(direction, Direction::Request)),
+            self.0.addresses.map(|addresses| addresses.peer),
+            bytes,
+        )
+    }
 }
 
 impl HttpBody for GuardedBody {
@@ -61,7 +94,9 @@ impl HttpBody for GuardedBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Self { body, caller, direction, turn } = self.get_mut();
+        let Self { body, caller, direction, flow_bytes, turn } = self.get_mut();
+        let flow = flow_bytes
+            .and_then(|bytes| caller.0.flow.get_or_init(|| caller.join_flow(*direction, bytes)).as_ref());
         if let Some(waiting) = turn {
             ready!(waiting.as_mut().poll(context));
             *turn = None;
@@ -70,6 +105,7 @@ impl HttpBody for GuardedBody {
         if caller.has_ended() {
             return Poll::Ready(Some(Err(axum::Error::new("the token has ended"))));
         }
+        flow.zip(frame.data_ref()).iter().for_each(|(flow, bytes)| flow.add(bytes.len()));
         let visit = &caller.0;
         visit.connection.iter().for_each(|connection| connection.0.record_progress());
         *turn = visit

@@ -65,6 +65,7 @@ fn new_caller(gate: Arc<Gate>, port: Port, request: &Request, authorization: Opt
             .or_else(|| request.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()),
         memory: Mutex::default(),
         space: Mutex::default(),
+        flow: OnceLock::new(),
         port: port.name,
         addresses: extensions.get().copied(),
         unix_user: extensions.get::<ConnectInfo<UnixPeer>>().and_then(|peer| peer.0.0),
@@ -81,6 +82,7 @@ fn new_caller(gate: Arc<Gate>, port: Port, request: &Request, authorization: Opt
             request: format!("{} {}", request.method(), request.uri().path()),
             is_unauthenticated: false,
             is_throttled: false,
+            target: None,
             subject: None,
         }),
     }))
@@ -110,7 +112,7 @@ async fn handle(State((gate, port)): State<(Arc<Gate>, Port)>, mut request: Requ
             caller.admit(0).await?;
         }
         request.extensions_mut().insert(caller.clone());
-        Ok(next.run(request.map(|body| guard(body, &caller, Direction::Request))).await)
+        Ok(next.run(request.map(|body| guard(body, &caller, Direction::Request, caller.body_bytes()))).await)
     };
     let response = respond.await.unwrap_or_else(port.format_error);
     line.status = Some(response.status());
@@ -140,5 +142,7 @@ fn complete(caller: &Caller, mut response: Response) -> Response {
         .lock()
         .iter()
         .for_each(|lease| lease.resize(|bytes| bytes.max(REQUEST_BYTES + buffered_bytes)));
-    response.map(|body| guard(body, caller, Direction::Response))
+    let size_bytes =
+        response.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    response.map(|body| guard(body, caller, Direction::Response, size_bytes.filter(|_| buffered_bytes == 0)))
 }

@@ -36,6 +36,8 @@ struct Notes {
     request: String,
     is_unauthenticated: bool,
     is_throttled: bool,
+    /// The name or URL whose right was checked last.
+    target: Option<String>,
     /// The subject of a job's token.
     subject: Option<String>,
 }
@@ -57,6 +59,7 @@ struct Visit {
     memory: Mutex<Option<Lease>>,
     /// The disk space for the rest of the request's body.
     space: Mutex<Option<Lease>>,
+    flow: OnceLock<Option<crate::flows::Part>>,
     port: &'static str,
     addresses: Option<ConnectionAddresses>,
     unix_user: Option<u32>,
@@ -116,10 +119,11 @@ impl Caller {
 
     /// Fails unless the caller has a right on a name or URL. The error does not depend on whether that exists.
     pub fn require(&self, right: Right, subject: &str) -> Result<(), ApiError> {
+        let shown = if subject.contains("://") { velo_api::redact_url(subject) } else { subject.to_owned() };
         if self.may(right, subject) {
+            self.0.notes.lock().target = Some(shown);
             return Ok(());
         }
-        let shown = if subject.contains("://") { velo_api::redact_url(subject) } else { subject.to_owned() };
         Err(self.refuse(format!("{right} `{shown}`")))
     }
 
@@ -127,7 +131,7 @@ impl Caller {
     pub fn require_mutable(&self, name: &RefName) -> Result<(), ApiError> {
         let Some(prefix) = self.access().prefixes.immutable_prefix(name) else { return Ok(()) };
         let reason = format!(
-            "`{name}` is below the immutable prefix `{prefix}`, where `velo put` and `velo ref set` can only create names: use a new name"
+            "`{name}` is below the immutable prefix `{prefix}`, where names can only be created: use a new name, or ask the operator for `velo prefix set --mutable`"
         );
         Err(ApiError::new(StatusCode::CONFLICT, "immutable", reason))
     }
@@ -235,7 +239,7 @@ impl Caller {
             address: self.0.addresses.map(|addresses| addresses.peer.ip().to_canonical()),
             forwarded_for: self.0.forwarded_for.as_deref().map(|text| Secret::redact(text).to_string()),
             port: self.0.port,
-            request: std::mem::take(&mut notes.request),
+            request: notes.request.clone(),
             detail: notes.detail.take(),
             result,
             status: status.map(|status| status.as_u16()),

@@ -34,6 +34,11 @@ impl Imports {
         self.imports.lock().get(&number).cloned()
     }
 
+    /// Returns the running and the recent imports.
+    pub fn all(&self) -> Vec<Arc<Import>> {
+        self.imports.lock().values().cloned().collect()
+    }
+
     /// Cancels an import. Finished files stay in the store.
     pub fn cancel(&self, import: &Import) {
         import.finish(Err(ImportError::Cancelled(import.url.clone())));

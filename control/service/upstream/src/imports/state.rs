@@ -51,8 +51,12 @@ pub struct Import {
     pub file_counts: [AtomicU64; 2],
     /// Bytes of all files.
     pub total_bytes: AtomicU64,
+    /// The caller, if a request of the API has started it.
+    pub caller: OnceLock<String>,
+    started: Instant,
+    duration: OnceLock<Duration>,
     /// The server whose retry status is shown.
-    server: String,
+    pub server: String,
     skipped_files: Mutex<Vec<SkippedFile>>,
     notes: Mutex<Vec<String>>,
     /// The warning, if the files are those of an earlier listing.
@@ -83,6 +87,9 @@ impl Import {
             snapshot: Mutex::default(),
             file_counts: Default::default(),
             total_bytes: AtomicU64::new(0),
+            caller: OnceLock::new(),
+            started: Instant::now(),
+            duration: OnceLock::new(),
             file_progress: Mutex::default(),
             result: Mutex::default(),
             last_polled: Mutex::new(Instant::now()),
@@ -95,6 +102,7 @@ impl Import {
 
     /// Sets the result, unless the import already has one.
     pub fn finish(&self, result: Result<ObjectId, ImportError>) {
+        self.duration.get_or_init(|| self.started.elapsed());
         self.result.lock().get_or_insert(result);
         self.changed.notify_waiters();
     }
@@ -171,6 +179,12 @@ impl Import {
     pub fn result(&self) -> Option<Result<ObjectId, ImportError>> {
         *self.last_polled.lock() = Instant::now();
         self.result.lock().clone()
+    }
+
+    /// Returns the result, the age and the running time, without keeping the import alive.
+    pub fn observe(&self) -> (Option<Result<ObjectId, ImportError>>, Duration, Duration) {
+        let age = self.started.elapsed();
+        (self.result.lock().clone(), age, self.duration.get().copied().unwrap_or(age))
     }
 
     /// Describes the current retry delay of the server, for the user.

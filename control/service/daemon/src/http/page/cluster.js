@@ -96,6 +96,47 @@ function renderStraggler(node) {
     cell("number wide", rate(node.bytes_per_s)), cell(node.failed ? "reason down" : "reason", ...words(node.reason)));
 }
 
+// The letters of a timeline, each with its colour and its legend.
+const MARKS = {
+  p: ["xdp", "from peers"], o: ["udp", "from the origin"], s: ["udp", "origin's speed"], t: ["origin", "origin throttles"],
+  n: ["rdma", "network link"], x: ["bad", "packet loss"], l: ["cache", "rate limit"], q: ["warn", "CPU quota"],
+  c: ["good", "processors"], m: ["text", "memory"], d: ["dpdk", "disk"], f: ["bad", "full store"], "?": ["tcp", "unknown"],
+};
+// The slowest nodes have a row with their name. All others share one area.
+const NAMED_ROWS = 8;
+
+// Draws a bar for each timeline, with one path for each letter.
+function bars(timelines, startMs, spanMs) {
+  const paths = {};
+  timelines.forEach(({ age_ms: age, elapsed_ms: elapsed, marks }, row) => {
+    const step = Math.max(4, (1000 * elapsed) / spanMs) / marks.length;
+    for (const { 0: run, 1: letter, index } of marks.matchAll(/(.)\1*/g)) {
+      const left = (1000 * (startMs - age)) / spanMs + index * step;
+      const width = (run.length * step).toFixed(1);
+      paths[letter] = `${paths[letter] ?? ""}M${left.toFixed(1)} ${row}h${width}v1h-${width}z`;
+    }
+  });
+  const height = Math.min(120, 10 + 2 * timelines.length);
+  const picture = svg("svg", { viewBox: `0 0 1004 ${timelines.length}`, preserveAspectRatio: "none", height });
+  picture.append(...Object.entries(paths).map(([letter, d]) => svg("path", { d, fill: `var(--${(MARKS[letter] ?? MARKS["?"])[0]})` })));
+  return picture;
+}
+
+function renderTimelines({ timelines = [], nodes }) {
+  if (timelines.length < Math.min(2, nodes)) return make("div", { hidden: true });
+  const startMs = Math.max(...timelines.map(({ age_ms: age }) => age));
+  const spanMs = Math.max(1, ...timelines.map(({ age_ms: age, elapsed_ms: elapsed }) => startMs - age + elapsed));
+  const row = (label, group) => [make("span", { title: label }, label), bars(group, startMs, spanMs),
+    make("span", {}, `${group.length > 1 && group[0].done_permille < 1000 ? "≥ " : ""}${Math.floor(group[0].done_permille / 10)} %`)];
+  const rest = timelines.slice(NAMED_ROWS);
+  const legend = Object.entries(MARKS).filter(([letter]) => timelines.some(({ marks }) => marks.includes(letter)))
+    .map(([marks, [, label]]) => make("span", {}, bars([{ age_ms: 0, elapsed_ms: 1, marks }], 0, 1), label));
+  return make("div", { className: "timelines", role: "img", ariaLabel: "The transfer on each node over time, the slowest first" },
+    ...timelines.slice(0, NAMED_ROWS).flatMap((timeline) => row(timeline.node, [timeline])),
+    ...(rest.length ? row(many(rest.length, "other"), rest) : []),
+    make("p", {}, ...legend, make("span", {}, `${seconds(spanMs / 1000)} in all`)));
+}
+
 function renderRollout(rollout) {
   const isComplete = rollout.complete === rollout.nodes;
   const percent = Math.floor(rollout.done_permille / rollout.nodes / 10);
@@ -119,6 +160,8 @@ function renderRollout(rollout) {
     make("span", { className: "pace" }, state.filter(Boolean).join(" · ")),
     make("progress", { max: 100, value: percent, hidden: isComplete, ariaLabel: title(rollout) }),
     make("span", { className: "quiet" }, facts.filter(Boolean).join(" · ")),
+    make("p", { className: "summary", hidden: !rollout.summary }, ...words(rollout.summary ?? "")),
+    renderTimelines(rollout),
     make("table", { className: "slowest", hidden: isComplete }, make("caption", {}, "Slowest nodes"), ...rollout.slowest.map(renderStraggler)));
 }
 

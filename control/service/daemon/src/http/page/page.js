@@ -124,8 +124,9 @@ function chosen(transfers, now) {
       others += 1;
       continue;
     }
-    const known = best.get(transfer.what);
-    if (!known || replaces(transfer, known)) best.set(transfer.what, transfer);
+    const key = `${transfer.kind} ${transfer.what}`;
+    const known = best.get(key);
+    if (!known || replaces(transfer, known)) best.set(key, transfer);
   }
   const shown = [...best.values()].sort((one, other) => ended(one) - ended(other) || other.job - one.job);
   let finished = 0;
@@ -152,6 +153,13 @@ function progress(transfer, now) {
   }
 }
 
+function circumstances({ kind, caller, retries, cause }) {
+  const verb = { download: "read by", upload: "written by" }[kind] ?? "for";
+  const facts = [caller && `${verb} ${caller}`, retries && `${many(retries, "request")} repeated`,
+    cause && cause.kind !== "unknown" && `limited by ${cause.text.replaceAll("`", "")}`];
+  return facts.filter(Boolean).map((fact) => ` · ${fact}`).join("");
+}
+
 function speed(transfer) {
   if (!ended(transfer)) return transfer.state === "running" ? `${bytes(transfer.bytes_per_s)}/s` : "";
   const received = transfer.received_bytes ?? transfer.done_bytes;
@@ -176,7 +184,7 @@ function showTransfers(transfers, now) {
     bar.hidden = ended(transfer);
     bar.value = share;
     bar.setAttribute("aria-label", `${called(transfer)}: ${Math.floor(share * 100)} %`);
-    say(words, progress(transfer, now));
+    say(words, progress(transfer, now) + circumstances(transfer));
     return row;
   });
   if (!rows.length) rows.push(old.get("none") ?? make("p", { className: "quiet" }, ...words("No transfers in the last few minutes. `velo get NAME DIR` starts one.")));

@@ -4,21 +4,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use velo_api::{
-    LiveSnapshot, NodeList, NodeOverview, Overview, OverviewState, PolicyLag, RepositoryLag, RolloutProgress,
-    SharedProblem, Straggler, ZoneTraffic,
+    CauseKind, JobPhase, LiveSnapshot, NodeList, NodeOverview, Overview, OverviewState, PolicyLag,
+    RepositoryLag, RolloutProgress, SharedProblem, Straggler, TransferKind, ZoneTraffic,
 };
 use velo_core::cluster::Cluster;
 use velo_core::replication::{Placer, Rollouts};
 use velo_core::transfers::Transfers;
-use velo_object::{NodeId, ObjectId};
+use velo_object::NodeId;
 use velo_repositories::Repositories;
-use velo_runtime::now_ms;
-use velo_socket::{JobState, JobStatus, Status};
 
-use crate::observe::live::{LARGE_BYTES, Live};
+use velo_socket::Status;
 
-/// Time for which a finished job counts towards its rollout.
-const RETENTION_S: u64 = 3600;
+use crate::observe::live::Live;
+use crate::observe::records::{Fetch, LARGE_BYTES};
 
 /// The services from which the report is read.
 pub(crate) struct Reporter {
@@ -30,33 +28,29 @@ pub(crate) struct Reporter {
     pub(crate) repositories: Arc<Repositories>,
 }
 
-/// Returns the time since a job has ended. Job ids are based on the start time.
-fn idle_s(job: &JobStatus) -> u64 {
-    if job.state.is_active() { 0 } else { now_ms().saturating_sub(job.job + job.elapsed_ms) / 1000 }
-}
-
 /// Rewords a message, which would otherwise seem to be about the node that displays it.
 fn for_other_nodes(message: &str) -> String {
     message.replace("this node", "the node")
 }
 
-/// Selects the job that represents each content: a running one, or else the newest that had work to do.
-fn representative_jobs(mut jobs: Vec<JobStatus>) -> HashMap<ObjectId, JobStatus> {
+/// Selects the transfer that represents each content: a running one, or else the newest that had work to do.
+fn representatives(mut fetches: Vec<Fetch>) -> HashMap<String, Fetch> {
     // Small complete jobs are steps of a command, such as reading a file table.
-    jobs.retain(|job| match job.state {
-        JobState::Cancelled => false,
-        JobState::Complete if job.total_bytes < LARGE_BYTES => false,
-        _ => idle_s(job) < RETENTION_S,
+    fetches.retain(|Fetch { view, .. }| match view.state {
+        JobPhase::Cancelled => false,
+        JobPhase::Complete => view.total_bytes.max(view.done_bytes) >= LARGE_BYTES,
+        _ => true,
     });
-    jobs.sort_by_key(|job| (job.state.is_active(), job.job));
-    let mut selected: HashMap<ObjectId, JobStatus> = HashMap::new();
-    for job in jobs {
-        let Some(&root) = job.roots.first() else { continue };
-        let is_redundant = selected.get(&root).is_some_and(|earlier| {
-            earlier.state == job.state && (job.received_bytes == 0 || job.total_bytes < earlier.total_bytes)
+    fetches.sort_by_key(|fetch| (fetch.view.state.is_active(), fetch.view.job));
+    let mut selected: HashMap<String, Fetch> = HashMap::new();
+    for fetch in fetches {
+        let view = &fetch.view;
+        let is_redundant = selected.get(&fetch.id).is_some_and(|Fetch { view: earlier, .. }| {
+            earlier.state == view.state
+                && (view.received_bytes == 0 || view.total_bytes < earlier.total_bytes)
         });
         if !is_redundant {
-            selected.insert(root, job);
+            selected.insert(fetch.id.clone(), fetch);
         }
     }
     selected
@@ -64,9 +58,8 @@ fn representative_jobs(mut jobs: Vec<JobStatus>) -> HashMap<ObjectId, JobStatus>
 
 impl Reporter {
     pub(super) async fn report(&self, samples: u16) -> Overview {
-        let velod = self.cluster.peers().velod;
-        let (jobs, status) =
-            (velod.jobs().await.unwrap_or_default(), velod.status().await.unwrap_or_default());
+        self.live.records.refresh().await;
+        let status = self.cluster.peers().velod.status().await.unwrap_or_default();
         let snapshot = Arc::clone(&self.live.subscribe().borrow());
         let (profile, rates) = (&self.cluster.profile, &snapshot.rates);
         let node = NodeOverview {
@@ -106,7 +99,7 @@ impl Reporter {
             throughput: self.live.throughput(samples.into()),
             nodes: vec![node],
             traffic: self.traffic(&snapshot, &status),
-            rollouts: self.rollout_progress(jobs, &snapshot),
+            rollouts: self.rollout_progress(),
             policies: policies.collect(),
             repositories: repositories.collect(),
             problems: problems.collect(),
@@ -140,17 +133,17 @@ impl Reporter {
         links.chain(gauges).collect()
     }
 
-    fn rollout_progress(&self, jobs: Vec<JobStatus>, snapshot: &LiveSnapshot) -> Vec<RolloutProgress> {
-        let jobs = representative_jobs(jobs);
+    fn rollout_progress(&self) -> Vec<RolloutProgress> {
+        let fetches = representatives(self.live.records.fetches());
         let mut rollouts: HashMap<_, _> =
-            jobs.iter().map(|(id, job)| (*id, self.job_progress(*id, job, snapshot))).collect();
+            fetches.iter().map(|(id, fetch)| (id.clone(), self.progress_of(fetch))).collect();
         for goal in self.rollouts.goals() {
-            let rollout = rollouts.entry(goal.id).or_default();
+            let rollout = rollouts.entry(goal.id.to_string()).or_default();
             (rollout.id, rollout.name) = (goal.id.to_string(), Some(goal.name.to_string()));
             (rollout.followed, rollout.nodes) = (true, 1);
             if goal.is_reached {
                 self.set_state(rollout, State::Complete);
-            } else if !jobs.get(&goal.id).is_some_and(|job| job.state.is_active()) {
+            } else if !fetches.get(&rollout.id).is_some_and(|fetch| fetch.view.state.is_active()) {
                 let pending = State::Waiting("fetching deltas or an earlier version, or about to start");
                 self.set_state(rollout, goal.error.as_deref().map_or(pending, State::Failed));
             }
@@ -158,35 +151,41 @@ impl Reporter {
         rollouts.into_values().collect()
     }
 
-    fn job_progress(&self, id: ObjectId, job: &JobStatus, snapshot: &LiveSnapshot) -> RolloutProgress {
-        let sampled = snapshot.transfers.iter().find(|transfer| transfer.job == job.job);
-        let running = sampled.filter(|_| job.state == JobState::Running);
-        let efficiency = self.live.efficiency.lock();
+    fn progress_of(&self, Fetch { id, view, timeline, idle_time, sources }: &Fetch) -> RolloutProgress {
+        let is_import = view.kind == TransferKind::Import;
         let mut rollout = RolloutProgress {
-            id: id.to_string(),
-            name: sampled.map(|transfer| transfer.what.clone()).filter(|name| *name != id.to_string()),
+            id: id.clone(),
+            name: Some(view.what.clone()).filter(|name| is_import || name != id),
             nodes: 1,
-            size_bytes: job.total_bytes,
-            done_permille: job.done_bytes.saturating_mul(1000).checked_div(job.total_bytes).unwrap_or(0),
-            bytes_per_s: running.map_or(0, |transfer| transfer.bytes_per_s),
-            left_s: running.and_then(|transfer| transfer.left_s),
-            idle_s: Some(idle_s(job)),
-            received_bytes: job.received_bytes,
-            saved_by_deltas_bytes: self.transfers.saved_by_deltas_bytes(job.job),
-            saved_by_coding_bytes: efficiency.saved_by_coding_bytes(job.job),
-            sources: job.sources.iter().map(|(node, bytes)| (node.short(), *bytes)).collect(),
-            receivers: (job.received_bytes > 0).then(|| self.cluster.node.short()).into_iter().collect(),
+            size_bytes: view.total_bytes,
+            done_permille: timeline.done_permille,
+            bytes_per_s: view.bytes_per_s,
+            left_s: view.left_s,
+            idle_s: Some(idle_time.as_secs()),
+            received_bytes: if is_import {
+                sources.iter().map(|(_, bytes)| bytes).sum()
+            } else {
+                view.received_bytes
+            },
+            saved_by_deltas_bytes: self.transfers.saved_by_deltas_bytes(view.job),
+            saved_by_coding_bytes: self.live.efficiency.lock().saved_by_coding_bytes(view.job),
+            sources: sources.iter().map(|(node, bytes)| (node.short(), *bytes)).collect(),
+            receivers: (view.received_bytes > 0).then(|| self.cluster.node.short()).into_iter().collect(),
+            cause: view.cause.clone(),
+            timelines: vec![timeline.clone()],
             ..RolloutProgress::default()
         };
-        let state = match &job.state {
-            JobState::Complete => State::Complete,
-            JobState::Failed(error) => State::Failed(&error.message),
-            _ if self.transfers.is_building(job.job) => State::Waiting("fetching and applying deltas"),
-            _ if snapshot.rates.origin > snapshot.rates.received.values().sum::<u64>() => {
-                State::Waiting("waiting for the origin")
-            }
-            JobState::Waiting => State::Waiting("waiting for a node that has the rest"),
-            _ => State::Waiting(efficiency.bottleneck.unwrap_or("starting")),
+        let limit = view
+            .cause
+            .as_ref()
+            .map_or_else(|| "starting".to_owned(), |cause| format!("limited by {}", cause.text));
+        let is_proven = view.cause.as_ref().is_some_and(|cause| cause.kind != CauseKind::Unknown);
+        let state = match (view.state, &view.error) {
+            (JobPhase::Complete, _) => State::Complete,
+            (_, Some(error)) => State::Failed(error),
+            _ if self.transfers.is_building(view.job) => State::Waiting("fetching and applying deltas"),
+            (JobPhase::Waiting, _) if !is_proven => State::Waiting("waiting for a node that has the rest"),
+            _ => State::Waiting(&limit),
         };
         self.set_state(&mut rollout, state);
         rollout

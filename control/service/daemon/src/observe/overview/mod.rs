@@ -164,7 +164,7 @@ impl Overviews {
         let unnamed = rollouts.chain(policies).filter(|(_, name)| name.is_none());
         let unnamed: Vec<(ObjectId, _)> =
             unnamed.filter_map(|(id, name)| Some((id.parse().ok()?, name))).collect();
-        let names = self.local.live.names_of(&unnamed.iter().map(|(id, _)| *id).collect());
+        let names = self.local.live.records.names_of(&unnamed.iter().map(|(id, _)| *id).collect());
         for (id, name) in unnamed {
             *name = names.get(&id).cloned();
         }

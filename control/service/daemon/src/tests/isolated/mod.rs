@@ -395,8 +395,11 @@ async fn adding_a_repository_publishes_its_log() {
 async fn the_live_view_shows_members_and_problems() {
     let mut fixture = Fixture::new(respond_as_holder).await;
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
-    let live =
-        Live::new(fixture.cluster(), refs, Arc::default(), vec![Arc::new(FixedProblem("test problem"))]);
+    let live = Live::new(
+        fixture.cluster(),
+        crate::observe::records::Records::new(fixture.cluster(), refs, Arc::default(), Box::new(Vec::new)),
+        vec![Arc::new(FixedProblem("test problem"))],
+    );
     let mut snapshots = live.subscribe();
     tokio::spawn(Arc::new(live).live_loop());
     snapshots.changed().await.expect("a snapshot");

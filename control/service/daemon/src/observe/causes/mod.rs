@@ -1,0 +1,290 @@
+//! Finds the limit of this node's transfers, from what the kernel and the servers report.
+//!
+//! A receiver looks at its own host, then at its origin or its main source. Only the sender of a TCP connection knows what
+//! that waits for, so the source is asked. An idle node measures nothing.
+
+mod host;
+mod sockets;
+mod window;
+
+use std::collections::HashSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use velo_api::{Cause, CauseKind};
+use velo_core::cluster::Cluster;
+use velo_core::peers::QUERY_TIMEOUT;
+use velo_object::NodeId;
+use velo_object::compat::Release;
+use velo_origin_client::Delay;
+use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_runtime::spawn_blocking;
+use velo_runtime::task::joined;
+use velo_socket::Status;
+
+use self::host::{Host, Threads};
+use self::window::{Path, Sample, Window};
+
+/// The interval at which the states of threads are sampled.
+const THREAD_INTERVAL: Duration = Duration::from_millis(330);
+/// The time after the last sign of a transfer for which the node keeps measuring.
+const ACTIVE_TIME: Duration = Duration::from_secs(5);
+/// The loss of a packet fabric that counts as its limit.
+const LOSS_PPM: u64 = 30_000;
+
+/// The configured limits of this node's downloads, in bytes per second, with their keys.
+pub(crate) type DownloadLimits = Arc<Mutex<Vec<(&'static str, u64)>>>;
+
+/// Returns the value of [`DownloadLimits`].
+pub(crate) fn download_limits(limits: &velo_config::Limits) -> Vec<(&'static str, u64)> {
+    let all = [
+        ("download", limits.download),
+        ("interactive", limits.interactive),
+        ("normal", limits.normal),
+        ("background", limits.background),
+    ];
+    all.into_iter().map(|(key, rate)| (key, rate.0)).filter(|(_, rate)| *rate > 0).collect()
+}
+
+/// A source's answer to one receiver.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    /// Its exhausted resource, or its upload limit.
+    strain: Option<Cause>,
+    path: Path,
+    /// The limit of its own download from an origin.
+    upstream: Option<Cause>,
+}
+
+#[derive(Default)]
+struct State {
+    window: Window,
+    threads: Vec<Threads>,
+    /// The directories in /proc of velod, if it is visible, and of this process.
+    processes: Vec<PathBuf>,
+    active_at: Option<Instant>,
+    upstream: Option<Cause>,
+}
+
+/// The measurements of this node.
+pub(crate) struct Causes {
+    cluster: Arc<Cluster>,
+    /// The daemon sets this. A control service in a simulation has no host of its own, and measures nothing.
+    limits: std::sync::OnceLock<DownloadLimits>,
+    state: Mutex<State>,
+}
+
+impl Causes {
+    pub(super) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster, limits: Default::default(), state: Mutex::default() }
+    }
+
+    /// Starts to measure whenever the node has a transfer.
+    pub(crate) fn enable(&self, limits: DownloadLimits) {
+        self.limits.get_or_init(|| limits);
+    }
+
+    fn name(&self) -> &str {
+        &self.cluster.profile.name
+    }
+
+    /// Samples the threads until it is dropped.
+    pub(super) async fn watch_threads(&self) {
+        let processes = Arc::new(self.state.lock().processes.clone());
+        if processes.is_empty() {
+            return std::future::pending().await;
+        }
+        loop {
+            tokio::time::sleep(THREAD_INTERVAL).await;
+            let processes = Arc::clone(&processes);
+            let threads = joined(spawn_blocking(move || Threads::of(&processes))).await;
+            self.state.lock().threads.push(threads);
+        }
+    }
+
+    /// Takes the next sample.
+    pub(super) async fn measure(&self, status: &Status, is_active: bool) {
+        let mut processes = {
+            let mut state = self.state.lock();
+            state.active_at = is_active.then(Instant::now).or(state.active_at);
+            state.upstream = None;
+            if self.limits.get().is_none() || state.active_at.is_none_or(|at| at.elapsed() > ACTIVE_TIME) {
+                *state = State::default();
+                return;
+            }
+            state.processes.clone()
+        };
+        let socket = self.cluster.paths.socket();
+        let (processes, host, sockets, at) = joined(spawn_blocking(move || {
+            if processes.first().is_none_or(|process| !process.exists()) {
+                processes = host::velod_process(&socket).into_iter().chain(["/proc/self".into()]).collect();
+            }
+            let host = Host::read(&processes[0]);
+            (processes, host, sockets::established(), Instant::now())
+        }))
+        .await;
+        let State { window, threads, processes: known, .. } = &mut *self.state.lock();
+        *known = processes;
+        window.push(Sample {
+            at,
+            host,
+            sockets: sockets.into_iter().map(|socket| (socket.cookie, socket)).collect(),
+            threads: std::mem::take(threads),
+            received_bytes: status
+                .sessions
+                .iter()
+                .map(|session| (session.node, session.received_bytes))
+                .collect(),
+            origin_bytes: self.cluster.peers().metrics.origin_read_bytes.get(),
+            origin_retries: Delay::Retry.count(),
+            origin_limit_waits: Delay::OwnLimit.count(),
+            upload_limit_waits: status
+                .counters
+                .iter()
+                .find(|(name, _)| name == "serve_rate_limited_total")
+                .map_or(0, |(_, count)| *count),
+        });
+    }
+
+    /// Returns the resource of this host that is exhausted.
+    pub(super) fn strain(&self) -> Option<Cause> {
+        self.state.lock().window.strain(self.name())
+    }
+
+    /// Describes what slows the sending to a member.
+    pub(crate) fn report_to(&self, node: NodeId) -> Report {
+        let addresses = |node| {
+            self.cluster
+                .roster()
+                .get(node)
+                .map(|entry| entry.member.record.addresses.clone())
+                .unwrap_or_default()
+        };
+        let [own, other] = [&self.cluster.node, &node].map(addresses);
+        let ips: HashSet<IpAddr> = other.iter().map(SocketAddr::ip).collect();
+        let mut state = self.state.lock();
+        state.active_at = Some(Instant::now());
+        let deferred = state.window.increase(|sample| sample.upload_limit_waits);
+        let limit = || {
+            Cause::new(
+                CauseKind::RateLimit,
+                self.name(),
+                "`net.limits.upload` or `upload_per_peer` defers reads",
+            )
+        };
+        Report {
+            strain: state.window.strain(self.name()).or((deferred > 0).then(limit)),
+            path: state.window.path(|socket| {
+                other.contains(&socket.peer)
+                    || ips.contains(&socket.peer.ip())
+                        && own.iter().any(|address| address.port() == socket.local_port)
+            }),
+            upstream: state.upstream.clone(),
+        }
+    }
+
+    /// Returns the limit of the responses on some connections, unless they wait for their content.
+    pub(super) fn of_client(&self, peers: &HashSet<SocketAddr>) -> Option<Cause> {
+        let peers: HashSet<SocketAddr> =
+            peers.iter().map(|peer| (peer.ip().to_canonical(), peer.port()).into()).collect();
+        let path = self.state.lock().window.path(|socket| peers.contains(&socket.peer));
+        if path.waits_for_receiver() {
+            return Some(Cause::new(
+                CauseKind::Reader,
+                self.name(),
+                format!("its window is full {} % of the time", path.receiver_percent),
+            ));
+        }
+        self.strain().or_else(|| path.cause(self.name(), "the client"))
+    }
+
+    /// Returns the limit of the reads from an origin, if those bring most of the bytes. `is_waiting` tells of a pause that
+    /// a server has caused.
+    fn of_origin(&self, window: &Window, is_waiting: bool) -> Option<Cause> {
+        let bytes = window.increase(|sample| sample.origin_bytes);
+        let retries = window.increase(|sample| sample.origin_retries);
+        let (kind, evidence) = if window.increase(|sample| sample.origin_limit_waits) > 0 {
+            (CauseKind::RateLimit, "`origin.limit` or `origin.requests_per_s` delays requests".to_owned())
+        // Large services fail a few requests at any time.
+        } else if retries > bytes >> 26 || is_waiting && bytes == 0 {
+            (
+                CauseKind::OriginThrottling,
+                format!("{retries} were repeated in {} s", window.duration().as_secs()),
+            )
+        } else if bytes > 0 {
+            (
+                CauseKind::SlowOrigin,
+                format!("it delivers {:.1} MB/s", bytes as f64 / 1e6 / window.duration().as_secs_f64()),
+            )
+        } else {
+            return None;
+        };
+        Some(Cause::new(kind, self.name(), evidence))
+    }
+
+    /// Returns the limit of this node's downloads. `candidate` is asked if no member has sent anything lately.
+    pub(super) async fn of_downloads(
+        &self,
+        status: &Status,
+        candidate: Option<NodeId>,
+        is_waiting: bool,
+    ) -> Option<Cause> {
+        let source = {
+            let mut state = self.state.lock();
+            let State { window, upstream, .. } = &mut *state;
+            if let Some(strain) = window.strain(self.name()) {
+                return Some(strain);
+            }
+            let received = |node: &NodeId| {
+                window.increase(|sample| sample.received_bytes.get(node).copied().unwrap_or(0))
+            };
+            let peer_bytes: u64 = status.sessions.iter().map(|session| received(&session.node)).sum();
+            *upstream = self.of_origin(window, is_waiting);
+            if upstream.is_some() && window.increase(|sample| sample.origin_bytes) >= peer_bytes {
+                return upstream.clone();
+            }
+            let rate = peer_bytes as f64 / window.duration().as_secs_f64();
+            if let Some((key, _)) = self
+                .limits
+                .get()?
+                .lock()
+                .iter()
+                .find(|(_, limit)| (0.75..1.25).contains(&(rate / *limit as f64)))
+            {
+                return Some(Cause::new(
+                    CauseKind::RateLimit,
+                    self.name(),
+                    format!("`net.limits.{key}` is reached"),
+                ));
+            }
+            status
+                .sessions
+                .iter()
+                .filter(|session| peer_bytes > 0 || Some(session.node) == candidate)
+                .max_by_key(|session| received(&session.node))?
+        };
+        let name = self.cluster.name_of(&source.node);
+        let Report { strain, path, upstream } = self.ask(source.node).await.unwrap_or_default();
+        let loss = source.loss_ppm.filter(|ppm| *ppm >= LOSS_PPM && source.rtt_us < Some(window::QUEUE_US));
+        let loss = loss.map(|ppm| {
+            Cause::new(CauseKind::Loss, self.name(), format!("{} % of the packets of {name}", ppm / 10_000))
+        });
+        // A source that keeps the network busy is fast enough, whatever else it does.
+        let network = path.cause(&name, self.name()).or(loss);
+        network.or(strain.or(upstream).filter(|_| !path.waits_for_receiver()))
+    }
+
+    async fn ask(&self, node: NodeId) -> Option<Report> {
+        self.cluster.roster().get(&node).filter(|entry| entry.member.record.runs_at_least(Release(0, 17)))?;
+        match self.cluster.peers().request(node, &PeerRequest::Strain, QUERY_TIMEOUT).await.ok()? {
+            PeerResponse::Overview(json) => serde_json::from_str(&json).ok(),
+            _ => None,
+        }
+    }
+}
