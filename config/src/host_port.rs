@@ -6,6 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// The default port of `net.listen`.
+pub(crate) const DEFAULT_PORT: u16 = 7440;
 /// The longest name in the DNS.
 const MAX_NAME_BYTES: usize = 254;
 
@@ -23,7 +25,7 @@ impl HostPort {
     pub fn complete(text: &str) -> String {
         let text = text.trim();
         let host = if text.parse::<Ipv6Addr>().is_ok() { format!("[{text}]") } else { text.to_owned() };
-        let completed = format!("{host}:{}", crate::Net::default().listen[0].port());
+        let completed = format!("{host}:{DEFAULT_PORT}");
         if completed.parse::<Self>().is_ok() { completed } else { text.to_owned() }
     }
 

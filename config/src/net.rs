@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::host_port::DEFAULT_PORT;
 use crate::{Fabric, HostPort, Rate, ZoneLimits, value};
 
 /// Traffic between nodes.
@@ -63,7 +64,7 @@ pub struct Limits {
 impl Default for Net {
     fn default() -> Self {
         Self {
-            listen: vec![wildcard_address(7440)],
+            listen: vec![wildcard_address(DEFAULT_PORT)],
             advertise: Vec::new(),
             trusted: false,
             fabrics: vec![Fabric::Rdma, Fabric::Dpdk, Fabric::Xdp, Fabric::Udp, Fabric::Tcp],

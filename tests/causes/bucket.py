@@ -45,24 +45,23 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 
 class Bucket(http.server.ThreadingHTTPServer):
-    """Refuses each request that follows an admitted one within `pause_s`."""
+    """Refuses three of four requests for `throttled_s` after the first."""
 
     request_queue_size = 128
 
-    def __init__(self, megabytes, bytes_per_s=1e12, pause_s=0):
+    def __init__(self, megabytes, bytes_per_s=1e12, throttled_s=0):
         super().__init__(("", 9000), Handler)
         self.content = memoryview(os.urandom(megabytes * 1_000_000))
         self.bytes_per_s = bytes_per_s
-        self.pause_s = pause_s
-        self.admitted_at = 0
+        self.throttled_s = throttled_s
+        self.request_times = []
         self.turn = threading.Lock()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def admits(self):
-        if time.monotonic() < self.admitted_at + self.pause_s:
-            return False
-        self.admitted_at = time.monotonic()
-        return True
+        times = self.request_times
+        times.append(time.monotonic())
+        return len(times) % 4 == 1 or times[-1] - times[0] >= self.throttled_s
 
     def __exit__(self, *exception):
         self.shutdown()

@@ -5,6 +5,7 @@ import concurrent.futures
 import json
 import os
 import pathlib
+import select
 import subprocess
 import time
 
@@ -90,7 +91,7 @@ def test_full_store(browser, lab):
 
 
 def test_throttling_bucket(browser, lab):
-    with Bucket(100, pause_s=1.5):
+    with Bucket(100, throttled_s=14):
         check_get(browser, lab, "origin_throttling", lab.node("receiver"), URL)
 
 
@@ -104,14 +105,16 @@ def test_slow_reader(browser, lab):
     source.put(140)
     os.mkfifo(pipe := lab.folder / "pipe")
     command = [os.environ["VELO_EXECUTABLE"], "--server", f"http://{source.address}:7441"]
+    reader = os.open(pipe, os.O_RDWR | os.O_NONBLOCK)
+    lab.stack.callback(os.close, reader)
     with subprocess.Popen(
         [*command, "get", "--explain", "--json", "models/test", pipe],
-        env={**os.environ, "VELO_ACCESS_TOKEN": source.token()},
+        env={**os.environ, "VELO_ACCESS_TOKEN": source.ok("-q", "token", "create", "reader", "--read", "models")},
         stdout=subprocess.PIPE,
     ) as client:
-        with pipe.open("rb") as reader:
-            while reader.read(1_000_000):
-                time.sleep(0.1)
+        while client.poll() is None:
+            if select.select([reader], [], [], 1)[0]:
+                time.sleep(len(os.read(reader, 65536)) / 8e6)
         words = check_causes(json.load(client.stdout)["explained"]["causes"], "reader", source)
     browser.open(source, "node")
     browser.wait_for(f"limited by {words}")

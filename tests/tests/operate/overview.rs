@@ -105,7 +105,7 @@ fn any_node_shows_the_whole_cluster() {
     trainer.ok(&["replicate", "weights", "--follow", "--nodes", "all"]);
     shows("#cluster-rollouts", "2 of 4 nodes done · 1 failed");
     shows("#cluster-rollouts", "the node is drained");
-    shows("#cluster-rollouts", "waiting for");
+    shows("#cluster-rollouts .slowest", "limited by");
     shows("#cluster-problems", "reported by resting");
     shows("#cluster-policies", "of 5 copies");
     wait_until("the matrix shows traffic from fra to ams", || {

@@ -22,7 +22,7 @@ fn used_bytes(laptop: &Laptop, prefix: &str) -> u64 {
 fn a_quota_counts_each_file_once_on_all_nodes_and_ports() {
     let cluster = Cluster::start_with(2, &settings());
     let (token, first) = lead(&cluster, 0, "a");
-    let (_, second) = lead(&cluster, 1, "a");
+    let second = Laptop::job(&cluster, cluster.nodes[1].http(), &token.bearer);
     let files = [1, 2, 3].map(|seed| {
         let path = cluster.path(&seed.to_string());
         random_file(&path, seed, 400_000);

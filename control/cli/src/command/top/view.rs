@@ -100,7 +100,8 @@ fn describe(transfer: &Transfer) -> String {
         TransferKind::Upload => caller.to_owned(),
     };
     match transfer.cause.as_ref().filter(|cause| cause.kind != CauseKind::Unknown) {
-        Some(cause) => format!("{end}; limited by {}", cause.text),
+        // The measurement does not fit the column.
+        Some(cause) => format!("{end} ({})", cause.kind.name().replace('_', " ")).trim_start().to_owned(),
         None => end,
     }
 }

@@ -117,7 +117,8 @@ function bars(timelines, startMs, spanMs) {
     }
   });
   const height = Math.min(120, 10 + 2 * timelines.length);
-  const picture = svg("svg", { viewBox: `0 0 1004 ${timelines.length}`, preserveAspectRatio: "none", height });
+  const picture = svg("svg", { viewBox: `0 0 1004 ${timelines.length}`, preserveAspectRatio: "none" });
+  picture.style.height = `${height}px`;
   picture.append(...Object.entries(paths).map(([letter, d]) => svg("path", { d, fill: `var(--${(MARKS[letter] ?? MARKS["?"])[0]})` })));
   return picture;
 }

@@ -48,13 +48,15 @@ pub(crate) fn download_limits(limits: &velo_config::Limits) -> Vec<(&'static str
         ("normal", limits.normal),
         ("background", limits.background),
     ];
-    all.into_iter().map(|(key, rate)| (key, rate.0)).filter(|(_, rate)| *rate > 0).collect()
+    all.into_iter().map(|(key, rate)| (key, rate.0 / 8)).filter(|(_, rate)| *rate > 0).collect()
 }
 
 /// A source's answer to one receiver.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
+    /// Whether it has two samples. An idle source starts at the first question.
+    has_measured: bool,
     /// Its exhausted resource, or its upload limit.
     strain: Option<Cause>,
     path: Path,
@@ -179,6 +181,7 @@ impl Causes {
             )
         };
         Report {
+            has_measured: !state.window.duration().is_zero(),
             strain: state.window.strain(self.name()).or((deferred > 0).then(limit)),
             path: state.window.path(|socket| {
                 other.contains(&socket.peer)
@@ -213,10 +216,7 @@ impl Causes {
             (CauseKind::RateLimit, "`origin.limit` or `origin.requests_per_s` delays requests".to_owned())
         // Large services fail a few requests at any time.
         } else if retries > bytes >> 26 || is_waiting && bytes == 0 {
-            (
-                CauseKind::OriginThrottling,
-                format!("{retries} were repeated in {} s", window.duration().as_secs()),
-            )
+            (CauseKind::OriginThrottling, format!("{retries} repeated in {} s", window.duration().as_secs()))
         } else if bytes > 0 {
             (
                 CauseKind::SlowOrigin,
@@ -270,14 +270,16 @@ impl Causes {
                 .max_by_key(|session| received(&session.node))?
         };
         let name = self.cluster.name_of(&source.node);
-        let Report { strain, path, upstream } = self.ask(source.node).await.unwrap_or_default();
+        let Report { strain, path, upstream, .. } =
+            self.ask(source.node).await.filter(|report| report.has_measured)?;
         let loss = source.loss_ppm.filter(|ppm| *ppm >= LOSS_PPM && source.rtt_us < Some(window::QUEUE_US));
         let loss = loss.map(|ppm| {
             Cause::new(CauseKind::Loss, self.name(), format!("{} % of the packets of {name}", ppm / 10_000))
         });
         // A source that keeps the network busy is fast enough, whatever else it does.
-        let network = path.cause(&name, self.name()).or(loss);
-        network.or(strain.or(upstream).filter(|_| !path.waits_for_receiver()))
+        let network = path.cause(&name, self.name());
+        // A packet fabric also counts the reads that a source has deferred as lost.
+        network.or(strain.or(upstream).filter(|_| !path.waits_for_receiver())).or(loss)
     }
 
     async fn ask(&self, node: NodeId) -> Option<Report> {

@@ -137,8 +137,13 @@ impl State {
         let best = readers.iter().filter_map(|record| rank(record)).max();
         readers.retain(|record| best.is_some() && rank(record) == best);
         let count = readers.len() as u64;
+        let progress =
+            |record: &Record| record.last.view.done_bytes.saturating_sub(record.credited_bytes) as f64;
+        let total: f64 = readers.iter().map(|record| progress(record)).sum();
         for record in readers {
-            record.origin_bytes += (now[0] - before[0]) / count;
+            let share = if total > 0.0 { progress(record) / total } else { 1.0 / count as f64 };
+            record.credited_bytes = record.last.view.done_bytes;
+            record.origin_bytes += ((now[0] - before[0]) as f64 * share).round() as u64;
             record.origin_retries += (now[1] - before[1]).div_ceil(count);
         }
     }
@@ -265,9 +270,14 @@ impl Records {
         for record in self.state.lock().records.values_mut().filter(|record| record.is_working()) {
             // A job without a source does not share the limit of those that have one.
             let has_source = record.last.view.state == JobPhase::Running || record.origin_bytes > 0;
-            let cause = cause_of(record.last.view.kind, &record.last.clients)
-                .filter(|_| has_source)
-                .unwrap_or_else(Cause::unknown);
+            let cause = match has_source {
+                true => cause_of(record.last.view.kind, &record.last.clients).unwrap_or_else(Cause::unknown),
+                false => Cause {
+                    node: self.cluster.profile.name.clone(),
+                    text: "the wait for a source".to_owned(),
+                    ..Cause::unknown()
+                },
+            };
             metrics
                 .diagnosis
                 .cause_seconds

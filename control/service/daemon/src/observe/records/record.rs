@@ -29,6 +29,8 @@ pub(super) struct Record {
     pub(super) peer_bytes: HashMap<NodeId, u64>,
     pub(super) origin_bytes: u64,
     pub(super) origin_retries: u64,
+    /// Its progress when it last got a share of the bytes of origins.
+    pub(super) credited_bytes: u64,
     /// The running time, the progress and the bytes from the origin at the last sample.
     sampled: [u64; 3],
     bytes_per_s: f64,
