@@ -9,7 +9,6 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
@@ -17,7 +16,6 @@ use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use velo_http_server::incoming::Incoming;
 use velo_origin_client::Element;
 
 use super::checksum::{Algorithm, Checksum};
@@ -306,15 +304,10 @@ impl Payload {
     }
 
     /// Receives and parses an XML document, through a temporary file.
-    pub(super) async fn receive_xml(
-        self,
-        incoming: &Incoming,
-        headers: &HeaderMap,
-    ) -> Result<Element, S3Error> {
+    pub(super) async fn receive_xml(self, file: Arc<File>, headers: &HeaderMap) -> Result<Element, S3Error> {
         if self.length(headers)? > MAX_XML_BYTES {
             return Err(S3Error::new(Code::EntityTooLarge, "an XML document is limited to 8 MiB"));
         }
-        let file = incoming.file()?;
         let received = self.receive((&file, 0), headers, Algorithm::Sha256).await?;
         let mut xml = vec![0; received.size_bytes as usize];
         // The data is still in the page cache, so this read does not block.
@@ -353,7 +346,8 @@ mod tests {
     #[tokio::test]
     async fn a_document_must_be_xml() {
         let headers = HeaderMap::from_iter([(header::CONTENT_LENGTH, 6.into())]);
-        let result = Payload::unsigned("no XML".into()).receive_xml(&std::env::temp_dir(), &headers).await;
+        let file = Arc::new(tempfile::tempfile().expect("a file"));
+        let result = Payload::unsigned("no XML".into()).receive_xml(file, &headers).await;
         assert_eq!(result.map_err(|error| error.code), Err(Code::MalformedXML));
     }
 

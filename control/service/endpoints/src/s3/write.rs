@@ -145,7 +145,8 @@ impl Endpoint {
             Operation::CreateMultipart => self.multipart.create(node, request),
             Operation::UploadPart => self.multipart.upload_part(node, caller, request, payload).await,
             Operation::CompleteMultipart => {
-                let list = payload.into_part_list().receive_xml(node.incoming(), &request.headers).await?;
+                let list =
+                    payload.into_part_list().receive_xml(node.incoming().file()?, &request.headers).await?;
                 let (list, endpoint, request) = (PartList::parse(&list)?, self.clone(), request.clone());
                 let completion =
                     async move { endpoint.multipart.complete(&*endpoint.node, &request, &list).await };
@@ -156,7 +157,7 @@ impl Endpoint {
             Operation::ListUploads => self.multipart.list_uploads(request),
             Operation::Delete => delete::delete(node, request).await,
             Operation::DeleteMany => {
-                let list = payload.receive_xml(node.incoming(), &request.headers).await?;
+                let list = payload.receive_xml(node.incoming().file()?, &request.headers).await?;
                 delete::delete_many(node, caller, &list).await
             }
         }
@@ -175,7 +176,7 @@ impl Endpoint {
             Operation::Copy => return copy::copy(self, caller, request).await,
             Operation::ListParts | Operation::ListUploads => return forward::read(&bucket, request).await,
             Operation::DeleteMany if caller.token().is_some() => {
-                let list = payload.receive_xml(self.node.incoming(), &request.headers).await?;
+                let list = payload.receive_xml(self.node.incoming().file()?, &request.headers).await?;
                 let (request, payload) = delete::checked_request(caller, request, &list)?;
                 return forward::write(self, &request, Some(payload)).await;
             }

@@ -131,36 +131,3 @@ mod tests {
         assert_eq!(sent_bytes - retransmitted_bytes, 1234);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use std::io::Write;
-    use std::net::{TcpListener, TcpStream};
-
-    use super::*;
-
-    #[test]
-    fn a_connection_has_its_addresses_and_sent_bytes() -> std::io::Result<()> {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let server = listener.local_addr()?;
-        let mut client = TcpStream::connect(server)?;
-        client.write_all(&[0; 1234])?;
-        let socket = established().into_iter().find(|socket| socket.peer == server).expect("it is listed");
-        assert_eq!(socket.local_port, client.local_addr()?.port());
-        assert_eq!(socket.counters.sent_bytes - socket.counters.retransmitted_bytes, 1234);
-        Ok(())
-    }
-
-    #[test]
-    fn only_a_whole_attribute_with_all_fields_is_read() {
-        for stated in 0..300u16 {
-            let message =
-                [&[0; MESSAGE_BYTES][..], &stated.to_ne_bytes(), &INET_DIAG_INFO.to_ne_bytes(), &[0; 300]]
-                    .concat();
-            for length in 0..message.len() {
-                let is_whole = stated >= 220 && length >= MESSAGE_BYTES + usize::from(stated);
-                assert_eq!(parse(&message[..length], 0).is_some(), is_whole);
-            }
-        }
-    }
-}

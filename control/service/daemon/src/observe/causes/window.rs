@@ -191,21 +191,3 @@ mod tests {
         assert_eq!(Window::default().strain("a"), None);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_network_is_blamed_only_while_data_waits_for_it() {
-        let kind = |network_percent, loss_percent, queue_us| {
-            let path = Path { network_percent, loss_percent, queue_us, receiver_percent: 0 };
-            path.cause("a", "b").map(|cause| cause.kind)
-        };
-        assert_eq!(kind(10, 20, 0), None);
-        assert_eq!(kind(95, 0, 0), Some(CauseKind::Link));
-        assert_eq!(kind(95, 20, 0), Some(CauseKind::Loss));
-        assert_eq!(kind(95, 20, 50_000), Some(CauseKind::Link), "a full queue drops packets too");
-        assert_eq!(Window::default().strain("a"), None);
-    }
-}
