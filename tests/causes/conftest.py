@@ -59,7 +59,7 @@ class Node:
         self.command = [*self.inside, VELO, "--data-dir", self.folder / "data"]
 
     def start(self, flags, settings):
-        own = [f"node.name={self.name}", f"http.listen={self.address}:7441"]
+        own = [f"node.name={self.name}", "http.listen=0.0.0.0:7441"]
         flags = [*flags, *(f"--set={setting}" for setting in [*own, *settings])]
         enter = "".join(f"echo $$ > {group}/cgroup.procs; " for group in self.groups.values())
         process = subprocess.Popen(["sh", "-c", enter + 'exec "$@"', "-", *self.command, "up", *flags])
@@ -98,10 +98,10 @@ class Node:
         self.limit(f"blkio.throttle.{direction}_bps_device", f"{device} {bytes_per_s}", f"{device} 0")
 
     def page_address(self):
-        return re.search(r"http://\S+", self.ok("dashboard"))[0]
+        return f"http://{self.address}:7441/#token={self.token()}"
 
     def token(self):
-        return self.page_address().split("token=")[1]
+        return re.search(r"token=(\S+)", self.ok("dashboard"))[1]
 
     def api(self, path):
         request = urllib.request.Request(f"http://{self.address}:7441{path}", headers={"Authorization": f"Bearer {self.token()}"})

@@ -5,7 +5,7 @@ import concurrent.futures
 import json
 import os
 import pathlib
-import select
+import signal
 import subprocess
 import time
 
@@ -103,18 +103,17 @@ def test_slow_bucket(browser, lab):
 def test_slow_reader(browser, lab):
     source = lab.node("source")
     source.put(140)
-    os.mkfifo(pipe := lab.folder / "pipe")
-    command = [os.environ["VELO_EXECUTABLE"], "--server", f"http://{source.address}:7441"]
-    reader = os.open(pipe, os.O_RDWR | os.O_NONBLOCK)
-    lab.stack.callback(os.close, reader)
+    command = [*source.inside, os.environ["VELO_EXECUTABLE"], "--server", "http://127.0.0.1:7441"]
     with subprocess.Popen(
-        [*command, "get", "--explain", "--json", "models/test", pipe],
+        [*command, "get", "--explain", "--json", "models/test", lab.folder / "copy"],
         env={**os.environ, "VELO_ACCESS_TOKEN": source.ok("-q", "token", "create", "reader", "--read", "models")},
         stdout=subprocess.PIPE,
     ) as client:
+        # The client runs for a hundredth of the time.
         while client.poll() is None:
-            if select.select([reader], [], [], 1)[0]:
-                time.sleep(len(os.read(reader, 65536)) / 8e6)
+            for number, seconds in [(signal.SIGSTOP, 0.5), (signal.SIGCONT, 0.005)]:
+                client.send_signal(number)
+                time.sleep(seconds)
         words = check_causes(json.load(client.stdout)["explained"]["causes"], "reader", source)
     browser.open(source, "node")
     browser.wait_for(f"limited by {words}")

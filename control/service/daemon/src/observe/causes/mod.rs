@@ -34,6 +34,8 @@ use self::window::{Path, Sample, Window};
 const THREAD_INTERVAL: Duration = Duration::from_millis(330);
 /// The time after the last sign of a transfer for which the node keeps measuring.
 const ACTIVE_TIME: Duration = Duration::from_secs(5);
+/// The time for which refusals still slow the reads from an origin, through pauses and fewer connections.
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// The loss of a packet fabric that counts as its limit.
 const LOSS_PPM: u64 = 30_000;
 
@@ -71,6 +73,7 @@ struct State {
     /// The directories in /proc of velod, if it is visible, and of this process.
     processes: Vec<PathBuf>,
     active_at: Option<Instant>,
+    throttled_at: Option<Instant>,
     upstream: Option<Cause>,
 }
 
@@ -215,7 +218,7 @@ impl Causes {
         let (kind, evidence) = if window.increase(|sample| sample.origin_limit_waits) > 0 {
             (CauseKind::RateLimit, "`origin.limit` or `origin.requests_per_s` delays requests".to_owned())
         // Large services fail a few requests at any time.
-        } else if retries > bytes >> 26 || is_waiting && bytes == 0 {
+        } else if retries + u64::from(is_waiting) > bytes >> 26 {
             (CauseKind::OriginThrottling, format!("{retries} repeated in {} s", window.duration().as_secs()))
         } else if bytes > 0 {
             (
@@ -237,7 +240,7 @@ impl Causes {
     ) -> Option<Cause> {
         let source = {
             let mut state = self.state.lock();
-            let State { window, upstream, .. } = &mut *state;
+            let State { window, upstream, throttled_at, .. } = &mut *state;
             if let Some(strain) = window.strain(self.name()) {
                 return Some(strain);
             }
@@ -246,6 +249,15 @@ impl Causes {
             };
             let peer_bytes: u64 = status.sessions.iter().map(|session| received(&session.node)).sum();
             *upstream = self.of_origin(window, is_waiting);
+            match upstream.as_ref().map(|cause| cause.kind) {
+                Some(CauseKind::OriginThrottling) => *throttled_at = Some(Instant::now()),
+                Some(CauseKind::SlowOrigin)
+                    if throttled_at.is_some_and(|at| at.elapsed() < RECOVERY_TIME) =>
+                {
+                    *upstream = None
+                }
+                _ => {}
+            }
             if upstream.is_some() && window.increase(|sample| sample.origin_bytes) >= peer_bytes {
                 return upstream.clone();
             }
