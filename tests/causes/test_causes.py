@@ -137,6 +137,7 @@ def test_picture(browser, lab):
         browser.open(nodes[0], "cluster")
         gets = pool.map(lambda node: node.ok("get", URL, node.folder / "copy"), nodes)
         time.sleep(30)
+        assert nodes[0].api("/v1/overview")["problems"] == []
         picture = base64.b64decode(browser.send("/screenshot"))
         (pathlib.Path(os.environ["VELO_PICTURES"]) / "download.png").write_bytes(picture)
         assert len(list(gets)) == len(nodes)

@@ -240,8 +240,12 @@ impl Live {
             snapshot.transfers = self.records.list(FINISHED_VISIBLE);
             let received: Vec<_> =
                 snapshot.links.iter().map(|link| (link.node.clone(), link.received)).collect();
-            // A node that is slow itself cannot judge its peers.
-            self.record_slow_peers(if self.causes.strain().is_none() {
+            // A node that is slow itself cannot judge its peers. In an import, each sends only what it has got so far.
+            let is_importing = snapshot
+                .transfers
+                .iter()
+                .any(|transfer| transfer.kind == TransferKind::Import && transfer.bytes_per_s > 0);
+            self.record_slow_peers(if self.causes.strain().is_none() && !is_importing {
                 peer_rates.sample(&received)
             } else {
                 Vec::new()
