@@ -154,7 +154,7 @@ def lab(tmp_path_factory):
 class Browser:
     def __init__(self):
         self.url = "http://127.0.0.1:9515/session"
-        flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--window-size=1200,1150"]
+        flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--window-size=1200,1200"]
         session = self.send("", {"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": flags}}}})
         self.url += "/" + session["sessionId"]
 
