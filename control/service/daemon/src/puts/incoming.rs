@@ -59,7 +59,8 @@ pub(super) async fn append(
     size_bytes: u64,
     body: Body,
 ) -> Result<(), ApiError> {
-    let (file, mut offset) = (Arc::new(open_at(path, zeros.start)?), zeros.end);
+    let file = Arc::new(open_at(path, zeros.start)?);
+    let mut offset = zeros.end;
     let (mut chunks, mut buffer, mut writing) = (body.into_data_stream(), Vec::new(), None);
     loop {
         let end = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {

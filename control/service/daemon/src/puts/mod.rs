@@ -130,11 +130,10 @@ impl Puts {
         content: Arc<ContentReader>,
         entitlements: Arc<Entitlements>,
     ) -> Arc<Self> {
-        let (sessions, files, builds) = (
-            Mutex::default(),
-            KeyedLock::default(),
-            Semaphore::new(velo_runtime::host::Budget::Service.count(CONCURRENT_BUILDS, BUILD_BYTES)),
-        );
+        let sessions = Mutex::default();
+        let files = KeyedLock::default();
+        let builds =
+            Semaphore::new(velo_runtime::host::Budget::Service.count(CONCURRENT_BUILDS, BUILD_BYTES));
         let puts = Arc::new(Self { services, content, entitlements, sessions, files, builds });
         velo_runtime::spawn_loop("put_expiry", &puts, expiry_loop);
         puts
