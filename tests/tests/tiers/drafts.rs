@@ -35,7 +35,12 @@ fn a_file_that_is_larger_than_the_store_arrives_and_is_served_to_peers() {
         assert!(fs::read(dest.join("weights")).unwrap() == bucket.versions[0].content);
         assert_eq!(listing(&dest).len(), 1);
     }
-    assert!(bucket.sent_bytes.load(SeqCst) <= 42 * MIB);
+    // The bucket also sends the pieces that the second node cross-checks, whose number is random.
+    let needed = Vec::from_iter(
+        cluster.nodes.iter().map(|node| node.metric("velo_control_origin_needed_bytes_total")),
+    );
+    assert_eq!(needed, [40 * MIB, 0]);
+    assert!(bucket.sent_bytes.load(SeqCst) < 60 * MIB);
 }
 
 #[test]
