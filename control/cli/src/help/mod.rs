@@ -1,5 +1,7 @@
 //! The help of all commands: their groups, and their examples from `examples.txt`.
 
+use std::sync::LazyLock;
+
 use clap::{Command, CommandFactory as _};
 
 /// The commands by task, with the everyday ones first.
@@ -68,8 +70,12 @@ pub fn examples(command: &Command, path: &str) -> Vec<Example> {
 }
 
 fn all_examples() -> impl Iterator<Item = Example> {
-    let mut lines = EXAMPLES.lines().filter(|line| !line.is_empty());
-    std::iter::from_fn(move || Some(Example { purpose: lines.next()?, line: lines.next()? }))
+    // Every start of the program needs them for each command.
+    static PARSED: LazyLock<Vec<Example>> = LazyLock::new(|| {
+        let mut lines = EXAMPLES.lines().filter(|line| !line.is_empty());
+        std::iter::from_fn(|| Some(Example { purpose: lines.next()?, line: lines.next()? })).collect()
+    });
+    PARSED.iter().copied()
 }
 
 fn with_examples(command: Command, path: &str) -> Command {

@@ -106,14 +106,19 @@ async fn read(url: &str, mut response: Response) -> Result<Reply, Failure> {
 
 /// The client for all forges. It has no credentials of its own.
 pub struct Forges {
-    /// It has no read timeout, because the response to a large push starts late.
-    client: Client,
+    /// It has no read timeout, because the response to a large push starts late. Creating it reads the whole
+    /// trust store, which most nodes never need.
+    client: LazyLock<Client>,
     /// The present URLs of renamed repositories.
     moved: Mutex<BoundedCache<String, String, 4096>>,
 }
 
 impl Forges {
     pub(super) fn new() -> Self {
+        Self { client: LazyLock::new(Self::new_client), moved: Mutex::default() }
+    }
+
+    fn new_client() -> Client {
         // Other redirects reach the caller, who knows which credentials another server may see.
         let policy = Policy::custom(|attempt| {
             let (first, next) = (&attempt.previous()[0], attempt.url());
@@ -126,8 +131,11 @@ impl Forges {
             }
         });
         // HTTP/2 would carry all packs on one connection.
-        let client = client_builder().http1_only().redirect(policy).build();
-        Self { client: client.expect("the default TLS configuration is valid"), moved: Mutex::default() }
+        client_builder()
+            .http1_only()
+            .redirect(policy)
+            .build()
+            .expect("the default TLS configuration is valid")
     }
 
     /// Sends a request, and returns any response. The failure has the code [`FailureCode::NoRoute`].
