@@ -12,13 +12,14 @@ use rand::{Rng as _, SeedableRng as _};
 
 /// Writes `bytes` incompressible bytes from `seed` to `path`.
 pub fn random_file(path: &Path, seed: u64, bytes: u64) {
-    let mut random = SmallRng::seed_from_u64(seed);
+    // The generators of `rand` are generic, so a test would run them unoptimised.
+    let mut random = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
     let mut file = fs::File::create(path).expect("a new file");
     let mut buffer = vec![0; 1 << 20];
     let mut left = bytes;
     while left > 0 {
         let part = left.min(buffer.len() as u64) as usize;
-        random.fill_bytes(&mut buffer[..part]);
+        random.fill(&mut buffer[..part]);
         file.write_all(&buffer[..part]).expect("free space");
         left -= part as u64;
     }

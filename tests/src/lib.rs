@@ -83,9 +83,13 @@ pub fn wait_until(description: &str, condition: impl FnMut() -> bool) {
 /// After `timeout`.
 pub fn wait_at_most(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
     let started_at = Instant::now();
+    let mut checked_at = started_at;
     while !condition() {
         assert!(started_at.elapsed() < timeout, "{description}: not within {timeout:?}");
-        std::thread::sleep(Duration::from_millis(20));
+        // Many conditions start a command. A long wait must leave the processor to the other tests.
+        let pause = (checked_at.elapsed() * 6).min(started_at.elapsed() / 5);
+        std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(400)));
+        checked_at = Instant::now();
     }
 }
 

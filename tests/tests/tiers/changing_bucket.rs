@@ -10,7 +10,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use rand::rngs::StdRng;
-use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use velo_tests::Settings;
 use velo_tests::faulty_source::FaultySource;
 
@@ -39,7 +39,7 @@ impl Bucket {
         let mut rng = StdRng::seed_from_u64(seed);
         let versions = [(); 2].map(|()| {
             let mut content = vec![0; size_bytes];
-            rng.fill_bytes(&mut content);
+            blake3::Hasher::new_keyed(&rng.random()).finalize_xof().fill(&mut content);
             Version { checksum: BASE64_STANDARD.encode(digest(&SHA256, &content)), content }
         });
         let [sent_bytes, replaced_at, held_from, fault_percent] =
