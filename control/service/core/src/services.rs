@@ -166,8 +166,9 @@ impl Core {
             setup.copies_kept_versions,
         );
         let placer = Arc::new(placer.await?);
-        let access =
-            Arc::new(Access::open(&cluster, &names, &retention, audit, setup.allows_anonymous).await?);
+        let access = Arc::new(
+            Access::open(&cluster, &names, &replication, &retention, audit, setup.allows_anonymous).await?,
+        );
         let sync = Arc::new(AntiEntropy::new(
             Arc::clone(&cluster),
             names.table(),

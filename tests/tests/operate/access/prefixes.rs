@@ -157,3 +157,21 @@ fn a_release_ends_the_copies_of_a_version_and_an_immutable_name_keeps_one() {
     laptop.json(&["get", "a/released:v1", text(&cluster.path("copy"))]);
     assert_same(&old, &cluster.path("copy"));
 }
+
+#[test]
+fn the_policy_of_another_team_does_not_count_for_a_removed_name() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let file = cluster.path("model");
+    random_file(&file, 1, 1 << 20);
+    node.ok(&["put", text(&file), "--name", "team-a/model"]);
+    node.ok(&["ref", "set", "team-b/model", "team-a/model"]);
+    for name in ["team-a/model", "team-b/model"] {
+        node.ok(&["replicate", name, "--follow", "--copies", "1", "--wait"]);
+    }
+    let used_bytes = |prefix| node.json(&["du", "--cluster", prefix])["used_bytes"].clone();
+    wait_until("the copy counts for both", || used_bytes("team-b") == 1 << 20);
+    node.ok(&["ref", "rm", "team-b/model"]);
+    wait_until("the copy counts only for the first", || used_bytes("team-b") == 0);
+    assert_eq!(used_bytes("team-a"), 1 << 20);
+}

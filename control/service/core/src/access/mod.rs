@@ -24,6 +24,7 @@ pub use self::tokens::Tokens;
 use crate::audit::Audit;
 use crate::cluster::Cluster;
 use crate::names::Names;
+use crate::replication::Replication;
 use crate::retention::Retention;
 use crate::table::TableError;
 use crate::velod::VelodError;
@@ -51,13 +52,21 @@ impl Access {
     pub(crate) async fn open(
         cluster: &Arc<Cluster>,
         names: &Arc<Names>,
+        replication: &Arc<Replication>,
         retention: &Arc<Retention>,
         audit: Arc<Audit>,
         allows_anonymous: bool,
     ) -> Result<Self, VelodError> {
         let tokens = Arc::new(Tokens::open(Arc::clone(cluster)).await?);
-        let prefixes =
-            Arc::new(Prefixes::open(Arc::clone(cluster), Arc::clone(retention), Arc::clone(&tokens)).await?);
+        let prefixes = Arc::new(
+            Prefixes::open(
+                Arc::clone(cluster),
+                Arc::clone(replication),
+                Arc::clone(retention),
+                Arc::clone(&tokens),
+            )
+            .await?,
+        );
         let authors = Authors::open(Arc::clone(cluster), Arc::clone(names)).await?;
         Ok(Self {
             jobs: Jobs::new(Arc::clone(&tokens)),

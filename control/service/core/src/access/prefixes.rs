@@ -18,6 +18,7 @@ use velo_socket::Owner;
 use super::tokens::Tokens;
 use crate::cluster::Cluster;
 use crate::peers::{PUSH_TIMEOUT, PeerError};
+use crate::replication::Replication;
 use crate::retention::Retention;
 use crate::table::ReplicatedTable;
 use crate::velod::VelodError;
@@ -27,6 +28,7 @@ const CONCURRENT_QUERIES: usize = 16;
 /// The prefixes of names.
 pub struct Prefixes {
     cluster: Arc<Cluster>,
+    replication: Arc<Replication>,
     retention: Arc<Retention>,
     tokens: Arc<Tokens>,
     /// The prefixes that have limits.
@@ -36,10 +38,17 @@ pub struct Prefixes {
 impl Prefixes {
     pub(super) async fn open(
         cluster: Arc<Cluster>,
+        replication: Arc<Replication>,
         retention: Arc<Retention>,
         tokens: Arc<Tokens>,
     ) -> Result<Self, VelodError> {
-        Ok(Self { limits: ReplicatedTable::open(Arc::clone(&cluster)).await?, cluster, retention, tokens })
+        Ok(Self {
+            limits: ReplicatedTable::open(Arc::clone(&cluster)).await?,
+            cluster,
+            replication,
+            retention,
+            tokens,
+        })
     }
 
     /// Returns the prefix that makes a name immutable.
@@ -87,12 +96,21 @@ impl Prefixes {
             .filter(|(_, token, _)| token.scopes(Right::Write).any(|scope| prefix.includes(scope)))
             .map(|(id, ..)| id.to_string())
             .collect();
+        // Another team can follow a name with the same content.
+        let is_for_others = |id| {
+            let demands = self.replication.demands_of(id);
+            !demands.is_empty()
+                && demands
+                    .iter()
+                    .all(|demand| demand.name.as_ref().is_some_and(|name| !covers(name.as_str())))
+        };
         let mut files = HashMap::new();
         let mut roots = Vec::new();
         for root in self.cluster.peers().velod.owned_roots().await? {
             let is_charged = |owner: &Owner| match owner {
                 Owner::Put(Some(token)) => writers.contains(token),
-                Owner::Policy | Owner::Upload | Owner::Unknown => versions.contains_key(&root.id),
+                Owner::Policy => versions.contains_key(&root.id) && !is_for_others(root.id),
+                Owner::Upload | Owner::Unknown => versions.contains_key(&root.id),
                 owner => owner.name().is_some_and(covers),
             };
             if root.owners().any(is_charged) {

@@ -118,7 +118,7 @@ impl Replication {
     }
 
     /// Returns the demands of all policies for an id.
-    pub(super) fn demands_of(&self, id: ObjectId) -> Vec<Demand> {
+    pub(crate) fn demands_of(&self, id: ObjectId) -> Vec<Demand> {
         let mut demands = Vec::from_iter(self.id_policies.demand(id));
         demands.extend(self.demands.lock().of(id).cloned());
         demands
