@@ -245,6 +245,8 @@ pub struct Http {
     pub certificate: PathBuf,
     /// PEM file with its private key, or empty if `certificate` contains it.
     pub private_key: PathBuf,
+    /// Whether the certificate also applies to the endpoints.
+    pub tls_endpoints: bool,
     /// Whether the endpoints keep their access for callers without a token or key.
     pub anonymous: bool,
 }
@@ -258,6 +260,7 @@ impl Default for Http {
             names: Vec::new(),
             certificate: PathBuf::new(),
             private_key: PathBuf::new(),
+            tls_endpoints: true,
             anonymous: true,
         }
     }

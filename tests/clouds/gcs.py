@@ -19,6 +19,7 @@ import google_crc32c
 from web import Request, Response, error
 
 TOKEN = "static-token"
+SERVICE_ACCOUNT = "reader@tests.example"
 SUBJECT_TOKEN = "token-of-the-workload"
 PAGE_KEYS = 1000
 MIN_PART_BYTES = 5 << 20
@@ -108,7 +109,10 @@ class Storage:
     def respond(self, request: Request) -> Response:
         if request.path == "/v1/token":
             return self.exchange(dict(parse_qsl(request.body.decode())))
-        if request.headers.get("authorization", "").removeprefix("Bearer ") not in {TOKEN, *self.exchanged_tokens}:
+        bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
+        # A service account signs its own token. The signature is not checked.
+        claims = json.loads(base64.urlsafe_b64decode(bearer.split(".")[1] + "==")) if bearer.count(".") == 2 else {}
+        if bearer not in {TOKEN, *self.exchanged_tokens} and claims.get("iss") != SERVICE_ACCOUNT:
             return error(401, "AuthenticationRequired")
         if request.path.startswith("/storage/v1/b/"):
             return self.json_api(request)

@@ -1,4 +1,4 @@
-"""Versions, the settings of single buckets, and Google's federated identities."""
+"""Versions, the settings of single buckets, the keys of a caller, and Google's federated identities."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from random import Random
 
 import gcs
 import pytest
-from clients import Node, new_cluster
-from services import ACCOUNT, BUCKET, S3, SECRET, Azure, Cloud, Google
+from clients import Delivery, Node, deliver, new_cluster
+from processes import run
+from services import ACCOUNT, BUCKET, S3, SECRET, Azure, Cloud, Files, Google
 from web import Server, error
 
 
@@ -65,6 +66,22 @@ def test_settings_of_buckets(clouds: dict[str, Cloud], azure_secret: str, prefix
             node.get(cloud.url(prefix)).expect(files)
         # Another bucket of the same server does not get the profile.
         assert "403" in node.get(f"s3://versions/{prefix}").message
+
+
+def test_keys_of_a_caller_replace_those_of_the_node(cloud: Cloud, node: Node, prefix: str, model: Files) -> None:
+    private_key = run(["openssl", "genrsa", "2048"], {}).stdout
+
+    def get(secret: str, account: str) -> Delivery:
+        google = {"client_email": account, "private_key": private_key, "private_key_id": "1", "gcs_base_url": "http://127.0.0.1:9"}
+        keys = {"s3": {"s3": {"id": ACCOUNT, "secret": secret}}, "az": {"azure": secret}, "gs": {"google": json.dumps(google)}}
+        return deliver([*node.command, "get", cloud.url(prefix)], {"VELO_SOURCE_KEYS": json.dumps(keys[cloud.scheme])})
+
+    cloud.put_all(prefix, model)
+    get(SECRET, gcs.SERVICE_ACCOUNT).expect(model)
+    node.get(cloud.url(prefix)).expect(model)
+    refused = get("d3Jvbmc=", "other@tests.example")
+    refused.expect({}, status=1)
+    assert "the keys that were given" in refused.message and "~" not in refused.message, refused.message
 
 
 @pytest.mark.only("gs")

@@ -250,7 +250,7 @@ impl Mount {
             let is_local = blobs_of(&mut velod, id).and_then(|blobs| get::all_local(&mut velod, blobs));
             if import::is_url(&self.what) && !is_local.unwrap_or(false) {
                 // The URL may be the only source of evicted files. If it fails, peers may still have them.
-                let _ = import::import(node, &self.what, &Default::default(), interrupt, &mut progress);
+                let _ = import::import(node, &self.what, &self.filter(), interrupt, &mut progress);
             }
             id
         } else if import::is_url(&self.what) {

@@ -59,7 +59,13 @@ impl Warm {
         let control = node.control()?;
         let exit_status = |view: &WarmView| failure(view).map_or(DONE, |(status, _)| status);
         let view = import::with_credentials(&control, &self.what, exit_status, |hub, token| {
-            let request = WarmRequest { what: self.what.clone(), nodes: self.nodes.clone(), hub, token };
+            let request = WarmRequest {
+                what: self.what.clone(),
+                nodes: self.nodes.clone(),
+                hub,
+                token,
+                ..WarmRequest::default()
+            };
             node.on_one_node(|node| Self::warm(node, &node.control()?, &request, &interrupt))
         })?;
         let seconds = started.elapsed().as_secs_f64();

@@ -14,6 +14,8 @@ use crate::global::Global;
 use crate::output::Output;
 use crate::sources::Sources;
 
+/// The variable through which the CSI driver gives a mount the keys of its volume, as JSON.
+pub const SOURCE_KEYS_VARIABLE: &str = "VELO_SOURCE_KEYS";
 /// Number of ids in one request to discard them.
 const DISCARD_BATCH: usize = 256;
 
@@ -32,6 +34,8 @@ pub struct Node {
     pub flags: Vec<std::ffi::OsString>,
     /// The node on another host that the command uses instead of the local one.
     pub remote: Option<Control>,
+    /// The keys with which URLs are read, instead of those of the nodes.
+    pub source_keys: Option<velo_api::SourceKeys>,
 }
 
 impl Node {
@@ -50,7 +54,12 @@ impl Node {
 
     fn with_config(config: Config, sources: Sources, output: Output) -> anyhow::Result<Self> {
         let flags = sources.to_flags(&config)?;
-        Ok(Self { config, sources, config_error: None, output, flags, remote: None })
+        let source_keys =
+            std::env::var(SOURCE_KEYS_VARIABLE).ok().map(|json| serde_json::from_str(&json)).transpose();
+        // The parser's message could quote a key.
+        let source_keys = source_keys
+            .map_err(|_| Failure::usage(format!("{SOURCE_KEYS_VARIABLE} is invalid: unset it")))?;
+        Ok(Self { config, sources, config_error: None, output, flags, remote: None, source_keys })
     }
 
     /// Returns the layout of the data directory.

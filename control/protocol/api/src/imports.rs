@@ -26,6 +26,9 @@ pub struct ImportRequest {
     /// A bearer token for the hub or the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The caller's own keys, instead of those of the nodes. Since 0.17.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<crate::SourceKeys>,
     /// Files to import from a directory. Defaults to all.
     #[serde(default, skip_serializing_if = "PathFilter::is_empty")]
     pub filter: PathFilter,

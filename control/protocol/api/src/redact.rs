@@ -9,6 +9,8 @@ const LITERAL_SCHEMES: [&str; 3] = ["s3", "file", "hf"];
 
 /// Returns a URL without its user name, password, query and fragment. `?…` marks a removed query.
 pub fn redact_url(url: &str) -> String {
+    let unmarked = crate::split_keys_mark(url).map(|[bucket, _, key]| format!("{bucket}{key}"));
+    let url = unmarked.as_deref().unwrap_or(url);
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     // A valid image reference has no place for a secret, and its `@` and query are part of its name.
     if velo_peers::oci::ImageUrl::parse(url).is_some() {

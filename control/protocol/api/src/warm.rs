@@ -8,12 +8,12 @@ use crate::JobPhase;
 use super::ErrorView;
 
 /// Request of `POST /v1/warm`.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WarmRequest {
     /// An id, a prefix of one, a name, or a URL.
     pub what: String,
-    /// `all`, a number of nodes, or a zone.
+    /// `all`, a number of nodes, a zone, or full ids of nodes with commas between them.
     pub nodes: String,
     /// Hub for `hf://` URLs. Defaults to the hub configured on each node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -21,6 +21,12 @@ pub struct WarmRequest {
     /// A bearer token for the hub or the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The caller's own keys, instead of those of the nodes. Since 0.17.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<crate::SourceKeys>,
+    /// The files to fetch from a URL. Defaults to all. Since 0.17.0.
+    #[serde(default, skip_serializing_if = "crate::PathFilter::is_empty")]
+    pub filter: crate::PathFilter,
 }
 
 /// Status of a warming operation. A node cancels an import that is not polled for a minute.

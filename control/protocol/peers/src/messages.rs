@@ -458,7 +458,9 @@ impl PeerRequest {
             Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
             Self::SpotCheck => true,
             Self::Hub(HubRequest::Report { location: HubLocation::Redirect(url), .. })
-            | Self::Warm(WarmingRequest::Begin(WarmContent::Url { url, .. })) => url.len() <= MAX_URL_BYTES,
+            | Self::Warm(WarmingRequest::Begin(
+                WarmContent::Url { url, .. } | WarmContent::Selection { url, .. },
+            )) => url.len() <= MAX_URL_BYTES,
             Self::TestContent { count, size_bytes } => {
                 (1..=MAX_TEST_BLOBS).contains(count)
                     && size_bytes.checked_mul(u64::from(*count)).is_some_and(|total| total <= MAX_TEST_BYTES)

@@ -17,6 +17,17 @@ pub enum WarmContent {
         /// A bearer token for the hub.
         token: Option<String>,
     },
+    /// Some files of a URL. Since 0.17.0.
+    Selection {
+        /// As in [`Self::Url`].
+        url: String,
+        /// As in [`Self::Url`].
+        hub: Option<String>,
+        /// As in [`Self::Url`].
+        token: Option<String>,
+        /// The filter, as the JSON of the HTTP API.
+        filter: String,
+    },
 }
 
 /// A request about a warming task.
@@ -39,7 +50,7 @@ pub struct WarmState {
     pub done_bytes: u64,
     /// Total size, as far as it is known.
     pub total_bytes: u64,
-    /// A description of the current delay, if any.
+    /// A description of the current delay, or at the end that of the first omitted file.
     pub waiting: Option<String>,
     /// The outcome, once the task has ended.
     pub ended: Option<WarmEnd>,

@@ -60,6 +60,7 @@ pub(crate) async fn open_endpoints(
     tls: Option<&Arc<Tls>>,
     stop: &watch::Receiver<bool>,
 ) -> anyhow::Result<EndpointAddresses> {
+    let tls = tls.filter(|_| config.http.tls_endpoints);
     let open = async |setting: &'static str,
                       listen: Option<SocketAddr>,
                       tls: Option<&Arc<Tls>>,

@@ -7,6 +7,7 @@ mod advice;
 mod answers;
 mod bucket;
 mod ca_bundle;
+mod caller_keys;
 mod causes;
 pub mod checksum;
 mod client;
@@ -50,6 +51,7 @@ use velo_runtime::boxed;
 
 pub use answers::Delay;
 pub use bucket::{Bucket, UploadBody};
+pub use caller_keys::bind_to_keys;
 pub use client::{client, client_builder, failed as request_failed, no_redirect_client};
 pub use digest::Digest;
 pub use http::HttpFile;

@@ -48,7 +48,17 @@ impl ObjectStores {
 
     /// Returns the bucket and the key of a URL.
     pub fn bucket<'a>(&self, url: &'a str) -> Result<(Arc<Bucket>, &'a str), RemoteError> {
+        self.bucket_with(url, None)
+    }
+
+    /// Like [`Self::bucket`], for a URL that may be [bound](crate::bind_to_keys) to the keys in `token`.
+    pub fn bucket_with<'a>(
+        &self,
+        url: &'a str,
+        token: Option<&str>,
+    ) -> Result<(Arc<Bucket>, &'a str), RemoteError> {
         let (bucket_url, key) = split_bucket(url).unwrap_or((url, ""));
+        let (real_url, keys) = crate::caller_keys::unbind(bucket_url, token)?;
         if let Some(bucket) = self.open.lock().get(bucket_url) {
             return Ok((Arc::clone(bucket), key));
         }
@@ -57,24 +67,26 @@ impl ObjectStores {
         let general = self.account.get_or_init(|| self.general_account());
         // The entries were checked with the configuration.
         let entries = BucketSettings::parse_all(&self.config.buckets).unwrap_or_default();
-        let settings = entries.into_iter().find(|settings| settings.url == bucket_url);
+        let settings = entries.into_iter().find(|settings| settings.url == real_url);
         let settings = settings
-            .unwrap_or_else(|| BucketSettings { url: bucket_url.to_owned(), ..BucketSettings::default() });
+            .unwrap_or_else(|| BucketSettings { url: real_url.to_owned(), ..BucketSettings::default() });
         let account = settings
             .profile
             .as_ref()
             .map_or_else(|| general.clone(), |profile| self.account_of(profile, general));
-        let bucket = Arc::new(Bucket::open(&settings, account)?);
-        self.open.lock().insert(settings.url, Arc::clone(&bucket));
+        let mut bucket = Bucket::open(&settings, account, keys.as_ref())?;
+        bucket_url.clone_into(&mut bucket.url);
+        let bucket = Arc::new(bucket);
+        self.open.lock().insert(bucket_url.to_owned(), Arc::clone(&bucket));
         Ok((bucket, key))
     }
 
-    /// Returns the location of a file on a web server or in a bucket. The token applies only to the former.
+    /// Returns the location of a file on a web server or in a bucket.
     pub fn locate(&self, url: &str, token: Option<String>) -> Result<Location, RemoteError> {
         if url.starts_with("http://") || url.starts_with("https://") {
             return Ok(Location::Http(HttpFile::new(url.to_owned(), token)));
         }
-        let (bucket, key) = self.bucket(url)?;
+        let (bucket, key) = self.bucket_with(url, token.as_deref())?;
         let (key, version) = split_key(key);
         let version =
             version.map(|version| percent_encoding::percent_decode_str(version).decode_utf8_lossy());

@@ -145,6 +145,9 @@ impl ErrorResponse {
     }
 
     fn remedy_for_denial(&self, url: &str) -> &'static str {
+        if velo_api::split_keys_mark(url).is_some() {
+            return crate::caller_keys::REMEDY;
+        }
         if let Some(service) =
             Service::of(url).filter(|service| *service != Service::S3 || self.rejects_credentials())
         {

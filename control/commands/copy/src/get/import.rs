@@ -113,7 +113,13 @@ pub fn import_into(
     }
     let control = node.control()?;
     let attempt = |hub, token| {
-        let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
+        let request = ImportRequest {
+            url: url.to_owned(),
+            hub,
+            token,
+            keys: node.source_keys.clone(),
+            filter: filter.clone(),
+        };
         run_import(node, &control, &request, downloads.as_deref_mut(), interrupt, progress)
     };
     with_credentials(&control, url, |_| exit::DONE, attempt)

@@ -66,7 +66,13 @@ impl Listed {
             return Ok(None);
         }
         let attempt = |hub, token| {
-            let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
+            let request = ImportRequest {
+                url: url.to_owned(),
+                hub,
+                token,
+                keys: node.source_keys.clone(),
+                filter: filter.clone(),
+            };
             let mode =
                 ImportQuery { on_demand: true, unless_cached, incomplete: true, ..ImportQuery::default() };
             let mut view = control.send(routes::StartImport::request(&mode, &request))?;

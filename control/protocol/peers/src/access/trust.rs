@@ -75,6 +75,9 @@ pub struct Trust {
 }
 
 impl Trust {
+    /// The keys of the Kubernetes cluster in which a node runs. The node reads them as its service account.
+    pub const IN_CLUSTER_KEYS: &str = "https://kubernetes.default.svc/openid/v1/jwks";
+
     /// Returns whether keys from a URL cannot be replaced on their way.
     pub fn is_secure(url: &str) -> bool {
         let authority = url

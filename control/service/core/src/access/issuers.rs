@@ -6,6 +6,7 @@ use std::time::Duration;
 use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::Jwk;
 use parking_lot::Mutex;
+use reqwest::header::{AUTHORIZATION, HeaderValue};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -21,6 +22,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 const MAX_ISSUERS: usize = 1024;
+const ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// A failure to get the keys of an issuer.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -76,13 +78,26 @@ async fn document<T: DeserializeOwned>(client: &reqwest::Client, url: &str) -> R
     serde_json::from_slice(&bytes).map_err(|error| IssuerError::new(url, error))
 }
 
+/// Returns the certificates of the API server and the header with the token, if this node runs in a pod.
+fn service_account() -> Option<(String, HeaderValue)> {
+    let read = |name| std::fs::read_to_string(format!("{ACCOUNT_DIR}/{name}")).ok();
+    Some((read("ca.crt")?, format!("Bearer {}", read("token")?.trim()).parse().ok()?))
+}
+
 /// Reads the keys of an issuer. It skips those of unknown types.
 pub(super) async fn fetch(trust: &Trust) -> Result<Keys, IssuerError> {
     let issuer = trust.issuer.trim_end_matches('/');
     let failed = |error| IssuerError::of_request(issuer, &error);
     let mut builder =
         velo_origin_client::client_builder().timeout(TIMEOUT).redirect(reqwest::redirect::Policy::none());
-    if let Some(pem) = &trust.certificates {
+    let mut certificates = trust.certificates.clone();
+    if trust.keys_url.as_deref() == Some(Trust::IN_CLUSTER_KEYS)
+        && let Some((pem, token)) = service_account()
+    {
+        certificates = Some(pem);
+        builder = builder.no_proxy().default_headers([(AUTHORIZATION, token)].into_iter().collect());
+    }
+    if let Some(pem) = &certificates {
         builder =
             builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(failed)?);
     }

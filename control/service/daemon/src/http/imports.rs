@@ -72,13 +72,14 @@ fn not_listed(import: &Import, index: usize) -> ApiError {
 
 pub(super) async fn start(
     app: App,
-    Input { query, body: request, .. }: Input<routes::StartImport>,
+    Input { query, body: mut request, .. }: Input<routes::StartImport>,
 ) -> JsonResult<ImportView> {
     refuse_drained(&app)?;
     if request.url.len() > velo_peers::messages::MAX_URL_BYTES {
         return Err(ApiError::invalid("the URL is too long"));
     }
     require_url(&app, &request.url, request.hub.as_deref())?;
+    request.token = own_token(&mut request.url, request.keys.as_ref())?.or(request.token);
     let hub = select_upstream(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
     let source = Source { url: request.url, hub, filter: request.filter };
     let mode = match query {
@@ -93,6 +94,14 @@ pub(super) async fn start(
     import.caller.get_or_init(|| app.caller.who());
     app.entitlements.set_owner(&app.caller, Operation::Import(import.number));
     Ok(Json(view(&app, &import)))
+}
+
+/// Binds a URL to the caller's keys, if it has any, and returns the token that carries them.
+pub(super) fn own_token(
+    url: &mut String,
+    keys: Option<&velo_api::SourceKeys>,
+) -> Result<Option<String>, ApiError> {
+    keys.map(|keys| velo_origin_client::bind_to_keys(url, keys)).transpose().map_err(ApiError::invalid)
 }
 
 /// Fails unless the caller may have this node read a URL. Another hub than the node's own counts as a URL too.
@@ -234,8 +243,13 @@ mod tests {
         let configured = "https://hub.example/hf";
         let token = |url: &str, requested_hub: Option<&str>, request_token: Option<&str>| {
             let (hub_url, token) = (requested_hub.map(str::to_owned), request_token.map(str::to_owned));
-            let request =
-                ImportRequest { url: url.to_owned(), hub: hub_url, token, filter: Default::default() };
+            let request = ImportRequest {
+                url: url.to_owned(),
+                hub: hub_url,
+                token,
+                keys: None,
+                filter: Default::default(),
+            };
             select_upstream(&request, configured, Some("own".to_owned())).token
         };
         let daemon_token = Some("own".to_owned());

@@ -11,7 +11,7 @@ use velo_upstream::warming::{Target, Warm};
 use super::api::resolve_reference;
 use super::error::code;
 use super::handler::{Input, JsonResult};
-use super::imports::require_url;
+use super::imports::{own_token, require_url};
 use super::{ApiError, App};
 use crate::entitlements::Operation;
 
@@ -26,7 +26,10 @@ fn view(app: &App, warm: &Warm) -> WarmView {
                 (JobPhase::Complete, Some(id.to_string()), None)
             }
             Some(WarmEnd::Complete { id, skipped_files }) => {
-                let reason = format!("{skipped_files} of its files could not be read: `velo get` names them");
+                let first =
+                    state.waiting.as_ref().map(|first| format!("; the first is {first}")).unwrap_or_default();
+                let reason =
+                    format!("{skipped_files} of its files could not be read: `velo get` names them{first}");
                 (JobPhase::Failed, Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, reason))
             }
             Some(WarmEnd::Failed { code, reason }) => (JobPhase::Failed, None, error(code, reason)),
@@ -60,11 +63,16 @@ pub(super) async fn begin(
     }
     let content = if request.what.contains("://") {
         require_url(&app, &request.what, request.hub.as_deref())?;
-        WarmContent::Url {
-            url: ImageUrl::prefer_layout(&request.what),
-            hub: request.hub,
-            token: request.token,
+        let mut url = ImageUrl::prefer_layout(&request.what);
+        let token = own_token(&mut url, request.keys.as_ref())?.or(request.token);
+        if request.filter.is_empty() {
+            WarmContent::Url { url, hub: request.hub, token }
+        } else {
+            let filter = serde_json::to_string(&request.filter).map_err(ApiError::invalid)?;
+            WarmContent::Selection { url, hub: request.hub, token, filter }
         }
+    } else if request.keys.is_some() || !request.filter.is_empty() {
+        return Err(ApiError::invalid("`keys` and `filter` need a URL"));
     } else {
         WarmContent::Id(resolve_reference(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?)
     };

@@ -24,7 +24,11 @@ pub(super) struct Azure {
 }
 
 impl Azure {
-    pub(super) fn open(name: &str, settings: &BucketSettings) -> Result<Self, RemoteError> {
+    pub(super) fn open(
+        name: &str,
+        settings: &BucketSettings,
+        caller_key: Option<&str>,
+    ) -> Result<Self, RemoteError> {
         let url = &settings.url;
         let environment = MicrosoftAzureBuilder::from_env();
         let variable = |key| environment.get_config_value(&key);
@@ -32,14 +36,14 @@ impl Azure {
         let own_account =
             variable(Key::AccountName).or_else(|| is_emulator.then(|| "devstoreaccount1".to_owned()));
         let account = settings.account.clone().or_else(|| own_account.clone());
-        let mut builder =
-            match settings.credentials_file.as_deref().map(|path| read_secret(url, path)).transpose()? {
-                Some(token) if token.contains("sig=") && token.contains('&') => {
-                    MicrosoftAzureBuilder::new().with_config(Key::SasKey, token)
-                }
-                Some(key) => MicrosoftAzureBuilder::new().with_access_key(key),
-                None => environment.clone(),
-            };
+        let of_file = || settings.credentials_file.as_deref().map(|path| read_secret(url, path));
+        let mut builder = match caller_key.map(|key| Ok(key.to_owned())).or_else(of_file).transpose()? {
+            Some(token) if token.contains("sig=") && token.contains('&') => {
+                MicrosoftAzureBuilder::new().with_config(Key::SasKey, token)
+            }
+            Some(key) => MicrosoftAzureBuilder::new().with_access_key(key),
+            None => environment.clone(),
+        };
         if let Some(account) = &account {
             builder = builder.with_account(account);
         }
@@ -48,7 +52,15 @@ impl Azure {
             .with_client_options(token_options())
             .with_retry(token_retries())
             .build();
-        let store = store.map_err(|error| RemoteError::unconfigured(url, &explain(url, &error)))?;
+        let store = store.map_err(|error| match caller_key {
+            Some(_) if account.is_some() => RemoteError::Url(format!(
+                "the key for `{url}` is neither an account key nor a SAS token: copy it again"
+            )),
+            Some(_) => {
+                RemoteError::unconfigured(url, "its storage account is unknown: set it in origin.buckets")
+            }
+            None => RemoteError::unconfigured(url, &explain(url, &error)),
+        })?;
         let general = variable(Key::Endpoint).filter(|_| account == own_account && !is_emulator);
         let account = account.unwrap_or_default();
         let endpoint = match settings.endpoint.clone().or(general) {
@@ -71,9 +83,14 @@ impl Azure {
         let names = ["x-ms-encryption-algorithm", "x-ms-encryption-key", "x-ms-encryption-key-sha256"];
         Ok(Self {
             base_url: format!("{}/{name}", endpoint.trim_end_matches('/')),
-            key_headers: key_headers(url, variable(Key::EncryptionKey), names, Algorithm::Sha256)?,
+            key_headers: key_headers(
+                url,
+                variable(Key::EncryptionKey).filter(|_| caller_key.is_none()),
+                names,
+                Algorithm::Sha256,
+            )?,
             account,
-            credentials: (!is_anonymous).then(|| store.credentials().clone()),
+            credentials: (!is_anonymous || caller_key.is_some()).then(|| store.credentials().clone()),
             history: TokenHistory::default(),
         })
     }

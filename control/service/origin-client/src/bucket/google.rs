@@ -112,9 +112,34 @@ impl Google {
                     .clone(),
             )
         };
-        let endpoint = endpoint.or(file.gcs_base_url);
+        Ok(Self::new(name, endpoint.or(file.gcs_base_url), tokens))
+    }
+
+    /// Uses the key of a caller's service account. The other fields of such a file can name servers, files and commands.
+    pub(super) fn for_caller(name: &str, settings: &BucketSettings, json: &str) -> Result<Self, RemoteError> {
+        let mut key: serde_json::Map<String, serde_json::Value> =
+            serde_json::from_str(json).unwrap_or_default();
+        key.retain(|field, _| ["client_email", "private_key", "private_key_id"].contains(&field.as_str()));
+        let builder = GoogleCloudStorageBuilder::new()
+            .with_service_account_key(serde_json::Value::Object(key).to_string());
+        let store =
+            builder.with_bucket_name(name).with_client_options(token_options()).build().map_err(|_| {
+                RemoteError::Url(format!(
+                    "the key for `{}` is invalid: give the JSON key of a service account",
+                    settings.url
+                ))
+            })?;
+        let general = || GoogleCloudStorageBuilder::from_env().get_config_value(&Key::BaseUrl);
+        Ok(Self::new(
+            name,
+            settings.endpoint.clone().or_else(general),
+            Tokens::Direct(store.credentials().clone()),
+        ))
+    }
+
+    fn new(name: &str, endpoint: Option<String>, tokens: Tokens) -> Self {
         let endpoint = endpoint.as_deref().unwrap_or("https://storage.googleapis.com").trim_end_matches('/');
-        Ok(Self { base_url: format!("{endpoint}/{name}"), tokens, history: TokenHistory::default() })
+        Self { base_url: format!("{endpoint}/{name}"), tokens, history: TokenHistory::default() }
     }
 
     async fn send_once(&self, mut request: Request) -> Result<Response, RemoteError> {

@@ -21,6 +21,7 @@ use reqwest::header::{
     HeaderMap, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, RANGE,
 };
 use reqwest::{Method, Response};
+use velo_api::{KeysError, SourceKeys};
 use velo_config::BucketSettings;
 use velo_runtime::boxed;
 
@@ -32,6 +33,7 @@ use self::azure::Azure;
 use self::google::Google;
 use self::request::{Payload, Request};
 use self::s3::{PAYLOAD_HASH, S3};
+use super::credentials::Credentials;
 use super::http::RequestSigner;
 use super::service::Service;
 use super::{HttpFile, RemoteError};
@@ -64,8 +66,12 @@ impl std::fmt::Debug for Bucket {
 }
 
 impl Bucket {
-    /// Creates a client without sending a request.
-    pub(super) fn open(settings: &BucketSettings, account: S3Account) -> Result<Self, RemoteError> {
+    /// Creates a client without sending a request. A caller's `keys` replace all secrets of the node.
+    pub(super) fn open(
+        settings: &BucketSettings,
+        account: S3Account,
+        keys: Option<&SourceKeys>,
+    ) -> Result<Self, RemoteError> {
         let url = settings.url.clone();
         // The name becomes a part of the address that receives the credentials.
         let is_name =
@@ -77,10 +83,17 @@ impl Bucket {
                 "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX",
             )
         })?;
-        let signer = match service {
-            Service::S3 => Signer::S3(Box::new(S3::open(name, settings, account)?)),
-            Service::Google => Signer::Google(Google::open(name, settings)?),
-            Service::Azure => Signer::Azure(Azure::open(name, settings)?),
+        let signer = match (service, keys) {
+            (_, Some(SourceKeys::S3 { id, secret, session })) => {
+                let credentials = Credentials::with_keys(id, secret, session.as_deref());
+                Signer::S3(Box::new(S3::open(name, settings, account)?.for_caller(credentials)))
+            }
+            (_, Some(SourceKeys::Google(key))) => Signer::Google(Google::for_caller(name, settings, key)?),
+            (_, Some(SourceKeys::Azure(key))) => Signer::Azure(Azure::open(name, settings, Some(key))?),
+            (_, Some(SourceKeys::Hub(_))) => return Err(RemoteError::Url(KeysError::Scheme.to_string())),
+            (Service::S3, None) => Signer::S3(Box::new(S3::open(name, settings, account)?)),
+            (Service::Google, None) => Signer::Google(Google::open(name, settings)?),
+            (Service::Azure, None) => Signer::Azure(Azure::open(name, settings, None)?),
         };
         Ok(Self {
             name: name.to_owned(),
@@ -238,13 +251,12 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::credentials::Credentials;
 
     fn bucket(endpoint: &str) -> Arc<Bucket> {
-        let credentials = Arc::new(Credentials::with_keys("key", "secret"));
+        let credentials = Arc::new(Credentials::with_keys("key", "secret", None));
         let account = S3Account { region: "eu".to_owned(), endpoint: None, path_style: true, credentials };
         let settings = format!("s3://b?endpoint={endpoint}").parse().expect("settings");
-        Arc::new(Bucket::open(&settings, account).expect("a bucket"))
+        Arc::new(Bucket::open(&settings, account, None).expect("a bucket"))
     }
 
     #[test]

@@ -142,6 +142,11 @@ impl S3 {
         })
     }
 
+    /// Replaces the node's secrets.
+    pub(super) fn for_caller(self, credentials: Credentials) -> Self {
+        Self { credentials: Some(Arc::new(credentials)), key_headers: HeaderMap::new(), ..self }
+    }
+
     /// Returns error responses too. A request with a body must have the header [`PAYLOAD_HASH`].
     pub(super) async fn send(&self, mut request: Request) -> Result<Response, RemoteError> {
         if self.is_express && self.credentials.is_some() {

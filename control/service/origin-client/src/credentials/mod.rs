@@ -2,8 +2,8 @@
 //!
 //! They are loaded again before they expire, when a shared file has changed, and when S3 rejects them.
 //!
-//! **Architecture invariant:** only the environment and the files of this process select credentials. No request
-//! of a caller or a peer names a profile, and no error contains a key.
+//! **Architecture invariant:** only the environment and the files of this process select its credentials. A
+//! request can bring keys, but names no profile, and no error contains a key.
 
 mod audience;
 mod error;
@@ -80,11 +80,15 @@ impl Credentials {
         Self { files, sources, current: Mutex::default(), loading: tokio::sync::Mutex::default() }
     }
 
-    /// Creates credentials that do not depend on the environment of a test.
-    #[cfg(test)]
-    pub(super) fn with_keys(id: &str, secret: &str) -> Self {
-        let envs = [("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret)];
-        let envs = envs.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    /// Creates credentials that do not depend on the environment or on files.
+    pub(super) fn with_keys(id: &str, secret: &str, session: Option<&str>) -> Self {
+        let envs = [
+            ("AWS_ACCESS_KEY_ID", Some(id)),
+            ("AWS_SECRET_ACCESS_KEY", Some(secret)),
+            ("AWS_SESSION_TOKEN", session),
+        ];
+        let envs =
+            envs.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect();
         let context = reqsign_core::Context::new().with_env(reqsign_core::StaticEnv { home_dir: None, envs });
         Self::new(SharedFiles::new(context), String::new(), Audiences::default())
     }

@@ -194,7 +194,7 @@ impl Egress {
             return listed;
         }
         let listed = self.list_here(source).await;
-        let is_unauthorised = lacks_credentials(&server, &listed);
+        let is_unauthorised = lacks_credentials(&source.url, &listed);
         if let Some(listed) = self.ask(reader.filter(|_| is_unauthorised), source).await {
             return listed;
         }
@@ -270,7 +270,7 @@ impl Egress {
                     running.extend(nodes.filter(|node| untried.remove(node)).map(request));
                 }
                 Some((node, result)) = running.next() => match result {
-                    Ok(listed) if lacks_credentials(&server, &listed) => note(listed),
+                    Ok(listed) if lacks_credentials(&source.url, &listed) => note(listed),
                     Ok(listed) => {
                         let reader = self.cluster.describe(&node);
                         tracing::info!(server, reader, "reading through a member");
@@ -299,7 +299,7 @@ impl Egress {
             source = file_source(&source.hub.endpoint, None);
         }
         let listed = self.sources.list(&source).await;
-        if !lacks_route(&listed) && !lacks_credentials(&server, &listed) {
+        if !lacks_route(&listed) && !lacks_credentials(&source.url, &listed) {
             self.readers.lock().remove(&server);
         }
     }
@@ -425,9 +425,9 @@ fn lacks_route(listed: &Listed) -> bool {
 
 /// Returns whether a node has no access to a bucket. Other nodes may have, because each uses its own account.
 fn lacks_credentials(url: &str, listed: &Listed) -> bool {
-    let is_bucket = split_bucket(url).is_some();
+    let uses_account = split_bucket(url).is_some() && velo_api::split_keys_mark(url).is_none();
     let code = listed.as_ref().err().map(RemoteError::failure_code);
-    is_bucket && matches!(code, Some(FailureCode::Denied | FailureCode::Unconfigured))
+    uses_account && matches!(code, Some(FailureCode::Denied | FailureCode::Unconfigured))
 }
 
 /// Returns whether an address means a different server on each host.

@@ -75,7 +75,7 @@ impl Sources {
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
         let (url, mut snapshot) = (source.url.as_str(), None);
         let listing = match url.split_once("://") {
-            Some(("s3" | "gs" | "az", _)) => self.list_bucket(url, &source.filter).await?,
+            Some(("s3" | "gs" | "az", _)) => self.list_bucket(source).await?,
             Some(("hf", rest)) => {
                 let (listing, hub_snapshot) =
                     self.list_repository(&source.hub, url, rest, &source.filter).await?;
@@ -137,10 +137,14 @@ impl Sources {
 
     /// Fills a selection. Pages are read at different times, so a prefix with recent writes is listed until no selected
     /// object has been replaced or deleted.
-    async fn select<'a>(&self, url: &str, empty: Selection<'a>) -> Result<Selection<'a>, RemoteError> {
+    async fn select<'a>(&self, source: &Source, empty: Selection<'a>) -> Result<Selection<'a>, RemoteError> {
+        let url = &source.url;
         let mut earlier: Option<Selection<'a>> = None;
         for _ in 0..MAX_LISTINGS {
-            let mut pages = Pages::new(self.stores.bucket(url)?.0, empty.prefix.to_owned());
+            let mut pages = Pages::new(
+                self.stores.bucket_with(url, source.hub.token.as_deref())?.0,
+                empty.prefix.to_owned(),
+            );
             let mut selection = empty.clone();
             let mut page_count = 0;
             let mut is_active = false;
@@ -164,14 +168,15 @@ impl Sources {
         Err(RemoteError::Changed(url.to_owned()))
     }
 
-    async fn list_bucket(&self, url: &str, filter: &PathFilter) -> Result<Listing, RemoteError> {
+    async fn list_bucket(&self, source: &Source) -> Result<Listing, RemoteError> {
+        let Source { url, hub: Upstream { token, .. }, filter } = source;
         // A key can contain `?versionId=` too.
         if let Some(version) = url_of_version(url)
             && !url.ends_with('/')
         {
-            return match self.probe(url, None).await {
+            return match self.probe(url, token.clone()).await {
                 Err(RemoteError::NotFound(_) | RemoteError::Denied { .. }) => {
-                    self.probe(&version, None).await
+                    self.probe(&version, token.clone()).await
                 }
                 probed => probed,
             };
@@ -179,7 +184,7 @@ impl Sources {
         let (bucket, key) = split_bucket(url).unwrap_or((url, ""));
         let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
         let list = || async {
-            let selection = self.select(url, Selection::new(bucket, &folder, filter)).await?;
+            let selection = self.select(source, Selection::new(bucket, &folder, filter)).await?;
             if selection.files.is_empty() && selection.omits_files {
                 return Err(no_match(url));
             }
@@ -188,7 +193,7 @@ impl Sources {
         if folder == key {
             return list().await.map(Listing::Directory);
         }
-        let probed = match self.probe(url, None).await {
+        let probed = match self.probe(url, token.clone()).await {
             Err(RemoteError::NotFound(_)) => return list().await.map(Listing::Directory),
             // Some programs mark a folder by an empty object with its name.
             Ok(Listing::File(file)) if file.size_bytes == Some(0) => Ok(Listing::File(file)),

@@ -94,8 +94,8 @@ impl Warm {
 }
 
 impl Warming {
-    /// Chooses `all` nodes, a number of them, or a zone. Returns the targets with their zones, and the
-    /// skipped nodes that are down.
+    /// Chooses `all` nodes, a number of them, a list, or a zone. Returns the targets with their zones, and
+    /// the skipped nodes that are down.
     async fn choose_targets(
         &self,
         content: &WarmContent,
@@ -128,7 +128,9 @@ impl Warming {
                 });
             }
             let (subject, copies) = match content {
-                WarmContent::Url { url, .. } => (BlobId::of(url.as_bytes()), BTreeMap::new()),
+                WarmContent::Url { url, .. } | WarmContent::Selection { url, .. } => {
+                    (BlobId::of(url.as_bytes()), BTreeMap::new())
+                }
                 WarmContent::Id(id) => (id.blob, self.find_complete_copies(*id).await),
             };
             // Enough nodes are warm already, in whichever zones.
@@ -141,6 +143,14 @@ impl Warming {
             let chosen = place(&subject, &requirement, &candidates, &copies, 0).chosen;
             candidates.retain(|candidate| chosen.contains(&candidate.node));
             down.clear();
+        } else if let Ok(listed) =
+            selector.split(',').map(NodeId::from_hex).collect::<Result<BTreeSet<_>, _>>()
+        {
+            candidates.retain(|candidate| listed.contains(&candidate.node));
+            down.retain(|candidate| listed.contains(&candidate.node));
+            if candidates.is_empty() {
+                return Err(WarmError::TooFew { requested: listed.len().to_string(), available: 0 });
+            }
         } else if selector != "all" {
             let zones: BTreeSet<&str> = candidates.iter().map(|candidate| candidate.zone.as_str()).collect();
             if !zones.contains(selector) {
@@ -201,9 +211,14 @@ impl Warming {
         let nodes = Mutex::new(nodes.collect());
         let warm = {
             let mut requests = self.requests.lock();
-            let number = requests.last_key_value().map_or(1, |(last, _)| last + 1);
+            // A caller from before a restart must not get the result of another's request.
+            let number = requests.last_key_value().map_or_else(velo_runtime::now_ms, |(last, _)| last + 1);
             if requests.len() >= MAX_REQUESTS {
-                requests.pop_first();
+                let has_ended =
+                    |warm: &&Arc<Warm>| warm.nodes.lock().iter().all(|target| target.state.ended.is_some());
+                let dropped =
+                    requests.values().find(has_ended).or(requests.values().next()).map(|warm| warm.number);
+                dropped.map(|number| requests.remove(&number));
             }
             let warm =
                 Arc::new(Warm { number, reference, down, content, nodes, polling: Default::default() });

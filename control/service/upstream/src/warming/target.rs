@@ -61,14 +61,27 @@ impl Warming {
     }
 
     async fn start_task(&self, content: WarmContent) -> Result<u64, VelodError> {
+        let import = |url: String, hub: Option<String>, token, filter| {
+            let hub = Upstream::for_import(
+                &url,
+                hub.as_deref(),
+                token,
+                self.imports.hub(),
+                std::env::var("HF_TOKEN").ok(),
+            );
+            Work::Import(self.imports.import(Source { url, hub, filter }))
+        };
         let work = match content {
             WarmContent::Id(id) => {
                 Work::Job(id, self.transfers.fetch_to_store(id, None, Priority::Normal).await?)
             }
-            WarmContent::Url { url, hub, token } => {
-                let (configured, daemon_token) = (self.imports.hub(), std::env::var("HF_TOKEN").ok());
-                let hub = Upstream::for_import(&url, hub.as_deref(), token, configured, daemon_token);
-                Work::Import(self.imports.import(Source { url, hub, filter: Default::default() }))
+            WarmContent::Url { url, hub, token } => import(url, hub, token, Default::default()),
+            WarmContent::Selection { url, hub, token, filter } => {
+                let invalid = |error| velo_socket::Error {
+                    code: ErrorCode::Invalid,
+                    message: format!("the filter is invalid: {error}"),
+                };
+                import(url, hub, token, serde_json::from_str(&filter).map_err(invalid)?)
             }
         };
         let task = Task { work, url_recorded: AtomicBool::new(false), waiting_since: Mutex::default() };
@@ -101,6 +114,7 @@ impl Warming {
                                 .await?;
                         }
                         let skipped = import.skipped_files();
+                        state.waiting = skipped.first().map(|file| format!("{}: {}", file.name, file.reason));
                         let mismatch = Some(ErrorCode::Mismatch.name());
                         match skipped.iter().find(|file| file.code.as_deref() == mismatch) {
                             Some(file) => {
