@@ -4,8 +4,8 @@
     pip install -r deploy/check-requirements.txt
     python3 deploy/check.py
 
-Each set of values below is one way that people install it. The ServiceMonitor has a schema only where its operator is
-installed, so that of it only the form is checked. The values of all releases must still have an effect.
+Each set of values below is one way that people install it. Of the objects for the Prometheus operator, only the form is
+checked. The values of all releases must still have an effect.
 """
 
 import copy
@@ -16,6 +16,7 @@ import tomllib
 from collections.abc import Iterator
 from typing import Any
 
+import jsonschema
 import kubernetes_validate
 import yaml
 from helm_python import Chart
@@ -41,6 +42,9 @@ VALUES = {
         "content": [{"name": "llama", "source": "hf://org/model", "nodeSelector": {"pool": "gpu"}}],
         "endpoints": {name: {"enabled": True} for name in ["hub", "s3", "git", "packages", "builds"]},
         "oci": {"enabled": True},
+        "teams": {"a": {}, "b": {"quota": "2TB", "copies": 2, "read": ["a/*"], "serviceAccounts": {"s": {"read": ["b"]}}}},
+        "alerts": {"enabled": True, "labels": {"release": "prometheus"}},
+        "dashboards": {"enabled": True},
         "ipv6": True,
         "leaving": {"budget": True, "strict": True},
         "token": {"namespaces": ["team"]},
@@ -58,6 +62,8 @@ VALUES = {
     # As `helm upgrade --reuse-values` renders it for an installation of 0.15.0.
     "without node.joinSecret": {"node": {"joinSecret": None}},
     "without the values for leaving": {"leaving": None},
+    "without the values of 0.17.0": dict.fromkeys(["teams", "contentResource", "priorityClass", "alerts", "dashboards"]),
+    "without the resource": {"teams": {"a": {}}, "contentResource": False, "priorityClass": False},
     "with leaving turned off": {"leaving": {"enabled": False}},
     "with the chart's Secret as node.joinSecret": {"node": {"joinSecret": "velo-token"}},
 }
@@ -94,7 +100,7 @@ def outdated():
     """Finds images and charts whose version differs from the one in Cargo.toml."""
     root = FOLDER.parents[2]
     version = tomllib.loads((root / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    places = [FOLDER / "Chart.yaml", *FOLDER.glob("examples/*.yaml"), root / "docs/installation.md", root / "docs/guides/kubernetes.md"]
+    places = [FOLDER / "Chart.yaml", *FOLDER.glob("examples/*.yaml"), root / "docs/installation.md", *root.glob("docs/*/kubernetes*.md")]
     for place in places:
         for found in re.findall(r"\b(?:velo:|(?:appV|v)ersion: )(\d+\.\d+\.\d+)", place.read_text()):
             if found != version:
@@ -138,13 +144,31 @@ def incompatible() -> Iterator[str]:
     defaults = dict(leaves(yaml.safe_load((FOLDER / "values.yaml").read_text())))
     last = max(RELEASED, key=lambda version: [int(number) for number in version.split(".")])
     for path, value in leaves(RELEASED[last]):
-        if defaults.get(path) != value:
+        # A higher limit admits all that the lower one did.
+        if defaults.get(path) != value and path != ("node", "resources", "limits", "memory"):
             yield f"the default of {'.'.join(path)} differs from that of {last}"
     released = {path: value for values in RELEASED.values() for path, value in leaves(values)}
     with Chart.load(FOLDER) as chart:
         for path, value in released.items():
             if render_with(chart, path, value) == render_with(chart, path, CHANGED.get(path, another(value))):
                 yield f"the released value {'.'.join(path)} has no effect"
+
+
+def misread() -> Iterator[str]:
+    """Finds switches that differ as text, and unknown keys without a warning or known ones with it."""
+    defaults = dict(leaves(yaml.safe_load((FOLDER / "values.yaml").read_text())))
+    with Chart.load(FOLDER) as chart:
+        # The schema refuses text below `leaving`.
+        for path in (path for path, value in defaults.items() if isinstance(value, bool) and path[0] != "leaving"):
+            for value in (False, True):
+                if render_with(chart, path, value) != render_with(chart, path, str(value).lower()):
+                    yield f"{'.'.join(path)} differs if {value} is given as text"
+        for path in [("nodeSelector",), ("node", "nodeselector"), ("image", "digest"), ("endpoints", "hub", "enable")]:
+            if f'"{".".join(path)}" is unknown' not in render_with(chart, path, "a")["velo/templates/warnings.yaml"]:
+                yield f"{'.'.join(path)} gets no warning"
+        for name, values in VALUES.items():
+            if warning := chart.render(values=values, name="velo", namespace="velo")["velo/templates/warnings.yaml"].strip():
+                yield f"{name}: {warning}"
 
 
 def check_memory_tier(pod: dict[str, Any], tier_bytes: int, resources: dict[str, int]) -> None:
@@ -157,7 +181,7 @@ def check_memory_tier(pod: dict[str, Any], tier_bytes: int, resources: dict[str,
 
 def main():
     checked, failed = 0, 0
-    for message in [*outdated(), *incompatible()]:
+    for message in [*outdated(), *incompatible(), *misread()]:
         failed += 1
         print(message)
     for message in lint(FOLDER, strict=True)["messages"]:
@@ -176,16 +200,29 @@ def main():
             assert container["resources"]["limits"]["vpc.amazonaws.com/efa"] == 4, what
             assert "privileged" not in container["securityContext"] and "infiniband" not in str(manifest), what
         if what == "DaemonSet velo (with a memory tier)":
-            check_memory_tier(manifest["spec"]["template"]["spec"], 3 << 39, {"requests": 1 << 30, "limits": 2 << 30})
+            check_memory_tier(manifest["spec"]["template"]["spec"], 3 << 39, {"requests": 1 << 30, "limits": 256 << 30})
         if what == "DaemonSet velo (with a memory tier and no limit)":
             check_memory_tier(manifest["spec"]["template"]["spec"], 200 * 10**9, {"requests": 0})
-        if manifest["metadata"]["name"] == "velo-csi":
+        if where == "without the resource":
+            assert "k8s.velo" not in str(manifest) and "riorityClass" not in str(manifest), what
+        elif manifest["kind"] in ("DaemonSet", "StatefulSet"):
+            assert manifest["spec"]["template"]["spec"]["priorityClassName"], what
+        if manifest["kind"] == "Content":
+            jsonschema.validate(manifest, yaml.safe_load((FOLDER / "files/content.schema.yaml").read_text()))
+            continue
+        if manifest["kind"] == "PrometheusRule":
+            assert manifest["spec"] == yaml.safe_load((FOLDER / "files/velo.rules.yml").read_text()), what
+            continue
+        if what.startswith("ConfigMap velo-dashboards"):
+            assert manifest["data"] == {path.name: path.read_text() for path in FOLDER.glob("files/grafana/*.json")}, what
+        if what.startswith("DaemonSet velo-csi"):
             assert "--set=log.format=json" in manifest["spec"]["template"]["spec"]["containers"][0]["args"], what
         if manifest["kind"] == "ServiceMonitor":
             assert manifest["spec"]["endpoints"] and manifest["spec"]["selector"], what
             continue
-        # The chart leaves admission policies out before 1.30.
-        for version in KUBERNETES[1:] if "AdmissionPolicy" in manifest["kind"] else KUBERNETES:
+        # The chart leaves admission policies out before 1.30, and the preference for the same host before 1.34.
+        is_recent = "AdmissionPolicy" in manifest["kind"] or what.startswith("Service velo-api")
+        for version in KUBERNETES[1:] if is_recent else KUBERNETES:
             try:
                 kubernetes_validate.validate(manifest, version, strict=True)
                 checked += 1

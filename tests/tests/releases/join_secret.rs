@@ -46,7 +46,11 @@ fn start_api(account: &Path, published: &str) -> u16 {
         for socket in listener.incoming().flatten() {
             let mut stream = StreamOwned::new(ServerConnection::new(config.clone()).expect("TLS"), socket);
             if BufReader::new(&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
-                let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+                let _ = write!(
+                    stream,
+                    "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+                    body.len()
+                );
             }
         }
     });

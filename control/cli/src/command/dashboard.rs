@@ -49,7 +49,15 @@ impl Dashboard {
         if let Some(address) = control.client().address() {
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
             let http = &node.config.http;
-            if created.is_some() && !address.ip().is_loopback() && !http.certificate.as_os_str().is_empty() {
+            if let Ok(pod) = std::env::var("EVENT_POD_NAME") {
+                node.output.note(format!(
+                    "From your machine, first run this in Velo's namespace:\n  kubectl port-forward {pod} {}",
+                    address.port()
+                ));
+            } else if created.is_some()
+                && !address.ip().is_loopback()
+                && !http.certificate.as_os_str().is_empty()
+            {
                 let public = format!("https://{}:{}", http.names.first().unwrap_or(&host), address.port());
                 url = url.replacen(&format!("http://{address}"), &public, 1);
             } else {

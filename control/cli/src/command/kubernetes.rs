@@ -21,6 +21,8 @@ pub enum Kubernetes {
     Member(Member),
     /// Wait until the node of a host that goes away has handed over its content
     Hold(Hold),
+    /// Remove Velo's labels and annotations from all hosts, after an uninstallation
+    Unlabel,
 }
 
 /// The pods that run a node.
@@ -89,6 +91,7 @@ impl Kubernetes {
         velo_config::logging::start("velo-kubernetes", &node.config.log).map_err(anyhow::Error::msg)?;
         match self {
             Self::Member(member) => member.run(node, api),
+            Self::Unlabel => velo_kubernetes::labels::remove_all(&api),
             Self::Hold(hold) => Interrupt::catch().map(|interrupt| hold.run(&api, &interrupt)),
         }
     }
@@ -105,7 +108,7 @@ impl Member {
             }
             Self::Node { placement, agent } => {
                 node.flags.push(format!("--set=node.name={:.MAX_NAME_CHARS$}", placement.host).into());
-                agent.prepare(&node, &api, &interrupt);
+                agent.prepare(&mut node, &api, &interrupt);
                 placement
             }
         };

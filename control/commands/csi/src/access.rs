@@ -14,8 +14,7 @@ pub struct AccessRule {
 impl AccessRule {
     /// Returns whether this rule lets the pod mount the volume.
     pub fn allows(&self, volume: &Volume) -> bool {
-        matches(&self.namespace, volume.namespace.as_deref().unwrap_or_default())
-            && matches(&self.content, &volume.content)
+        matches(&self.namespace, &volume.pod.namespace) && matches(&self.content, &volume.content)
     }
 }
 

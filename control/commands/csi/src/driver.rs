@@ -12,7 +12,7 @@ use crate::messages::{
     NodePublishVolumeRequest, NodeServiceCapability, NodeUnpublishVolumeRequest, PluginInfo, ProbeResponse,
     RegistrationStatus, Rpc,
 };
-use crate::{NAME, Volume, Volumes};
+use crate::{NAME, Pod, Volume, Volumes};
 
 /// Prefix of the volume attributes that Kubernetes itself adds.
 const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
@@ -153,13 +153,20 @@ fn parse_volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
         .filter(|(name, _)| !name.starts_with(KUBERNETES_PREFIX))
         .map(|(name, value)| (name.as_str(), value.trim()))
         .collect();
-    if let Some(unknown) = attributes.keys().find(|name| !["content", "lazy", "timeout"].contains(name)) {
-        let supported = "`content`, `lazy` and `timeout`";
+    if let Some(unknown) =
+        attributes.keys().find(|name| !["content", "resource", "include", "lazy", "timeout"].contains(name))
+    {
+        let supported = "`content`, `resource`, `include`, `lazy` and `timeout`";
         return Err(invalid(format!(
             "`{unknown}` is not a volume attribute: the attributes are {supported}"
         )));
     }
-    let Some(content) = attributes.get("content").filter(|content| !content.is_empty()) else {
+    let text = |name| attributes.get(name).filter(|text| !text.is_empty()).map(|text| (*text).to_owned());
+    let is_resource = text("resource").is_some();
+    if is_resource && text("content").or(text("include")).is_some() {
+        return Err(invalid("the resource decides the files: remove the attributes `content` and `include`"));
+    }
+    let Some(content) = text("content").or(text("resource")) else {
         return Err(invalid(
             "the attribute `content` is missing: it names the content to mount, such as `models/llama-3`",
         ));
@@ -175,8 +182,22 @@ fn parse_volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
     let group = capability.and_then(|capability| Some(&capability.mount.as_ref()?.volume_mount_group));
     let group = group.filter(|group| !group.is_empty()).map(|group| group.parse()).transpose();
     let group = group.map_err(|_| invalid("volume_mount_group must be a numeric group id"))?;
-    let namespace = request.volume_context.get(&format!("{KUBERNETES_PREFIX}pod.namespace")).cloned();
-    Ok(Volume { content: (*content).to_owned(), target, lazy, timeout, group, namespace })
+    let [namespace, name, uid, account] = ["pod.namespace", "pod.name", "pod.uid", "serviceAccount.name"]
+        .map(|key| {
+            request.volume_context.get(&format!("{KUBERNETES_PREFIX}{key}")).cloned().unwrap_or_default()
+        });
+    let pod = Pod { namespace, name, uid, account };
+    Ok(Volume {
+        content,
+        is_resource,
+        include: text("include"),
+        secrets: request.secrets.clone(),
+        target,
+        lazy,
+        timeout,
+        group,
+        pod,
+    })
 }
 
 #[cfg(test)]
@@ -191,6 +212,7 @@ mod tests {
             target_path: "/pods/1/mount".to_owned(),
             volume_capability: Some(VolumeCapability::default()),
             volume_context: attributes.collect(),
+            secrets: Default::default(),
         };
         parse_volume(&request).map_err(|status| status.message)
     }
@@ -202,10 +224,11 @@ mod tests {
         assert_eq!((volume.content.as_str(), volume.lazy, volume.timeout), ("models/a:1", true, None));
         for (attributes, expected) in [
             (&[pod][..], "`content` is missing"),
+            (&[("content", "a"), ("resource", "b")], "the resource decides"),
             (&[("content", "a"), ("lazy", "yes")], "write `true` or `false`"),
             (&[("content", "a"), ("Lazy", "true")], "`Lazy` is not a volume attribute"),
         ] {
-            let reason = parse(attributes).expect_err("invalid attributes");
+            let reason = parse(attributes).err().expect("invalid attributes");
             assert!(reason.contains(expected), "{reason}");
         }
     }

@@ -19,6 +19,7 @@ mod grpc;
 mod http2;
 mod messages;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -36,10 +37,16 @@ pub const NAME: &str = "csi.velo";
 pub const PERSISTENT_NAME: &str = "pv.csi.velo";
 
 /// A volume requested by a pod.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub struct Volume {
-    /// An id, a name or a URL.
+    /// An id, a name or a URL, or else the name of a resource.
     pub content: String,
+    /// Whether `content` names a resource in the pod's namespace.
+    pub is_resource: bool,
+    /// A pattern for the files to take from a URL.
+    pub include: Option<String>,
+    /// The data of the volume's Secret.
+    pub secrets: BTreeMap<String, String>,
     /// Mount point.
     pub target: PathBuf,
     /// Fetches content only on demand.
@@ -48,8 +55,21 @@ pub struct Volume {
     pub timeout: Option<String>,
     /// The pod's `fsGroup`.
     pub group: Option<u32>,
-    /// The pod's namespace. Kubelet sets it, and overrides an attribute of the same name.
-    pub namespace: Option<String>,
+    /// The pod that mounts it.
+    pub pod: Pod,
+}
+
+/// The identity of a pod. Kubelet sets it, and overrides attributes of the same names.
+#[derive(Debug, Clone, Default)]
+pub struct Pod {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// Its unique id.
+    pub uid: String,
+    /// The name of its service account.
+    pub account: String,
 }
 
 /// Mounts volumes. Each call may take minutes.

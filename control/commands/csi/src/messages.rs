@@ -1,7 +1,7 @@
 //! The messages of `csi.v1` and of kubelet's `pluginregistration`, with the fields that this driver reads or
 //! writes.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use prost::Message;
 
@@ -43,6 +43,8 @@ pub(crate) struct NodePublishVolumeRequest {
     pub(crate) target_path: String,
     #[prost(message, optional, tag = "5")]
     pub(crate) volume_capability: Option<VolumeCapability>,
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub(crate) secrets: BTreeMap<String, String>,
     #[prost(map = "string, string", tag = "8")]
     pub(crate) volume_context: HashMap<String, String>,
 }

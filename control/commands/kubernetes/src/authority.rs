@@ -1,5 +1,5 @@
-//! The agent of the authority's pod: creates the cluster, rotates the join token, and revokes the earlier
-//! identities of hosts.
+//! The agent of the authority's pod: creates the cluster, rotates the join token, revokes the earlier
+//! identities of hosts, and runs the controllers.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use velo_context::node::Node;
 
 use super::api::Api;
 use super::guards::Guards;
+use super::teams::Teams;
 use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,6 +37,12 @@ pub struct Authority {
     /// The PodTemplate of the pods that delay the drain of a host
     #[arg(long, value_name = "NAME", env = "GUARD_TEMPLATE")]
     guard_template: Option<String>,
+    /// The ConfigMap with the chart's value `teams`
+    #[arg(long, value_name = "NAME", env = "TEAMS_CONFIG_MAP")]
+    teams: Option<String>,
+    /// Run the controller of the resource Content
+    #[arg(long)]
+    resources: bool,
 }
 
 impl Authority {
@@ -51,7 +58,7 @@ impl Authority {
         if identity(node)?.is_none() {
             // All hosts would follow a new cluster, and lose their names.
             ensure!(
-                api.token(&api.namespace, &self.secret)?.is_none(),
+                api.token(&self.secret)?.is_none(),
                 "a cluster exists, but the volume of its authority is empty: restore a backup with `velo cluster import`, or reinstall the chart for a new cluster"
             );
             velo_authority::init(node.data_dir(), &self.name)?;
@@ -61,11 +68,28 @@ impl Authority {
 
     /// Runs until the interrupt.
     pub fn run(&self, node: &Node, api: &Api, interrupt: &Interrupt) {
+        std::thread::scope(|scope| {
+            if self.resources {
+                scope.spawn(|| super::controller::run(node, api, interrupt));
+            }
+            self.maintain(node, api, interrupt);
+        });
+    }
+
+    fn maintain(&self, node: &Node, api: &Api, interrupt: &Interrupt) {
         let mut token = None;
+        let mut teams = Teams::default();
         let mut guards = Guards::default();
-        let [mut token_failures, mut revoke_failures, mut guard_failures] = <[FailureLog; 3]>::default();
+        let [mut token_failures, mut revoke_failures, mut guard_failures, mut team_failures] =
+            <[FailureLog; 4]>::default();
         loop {
             token_failures.check("publish the join token", self.publish_token(node, api, &mut token));
+            if let Some(name) = &self.teams {
+                team_failures.check(
+                    "set up the teams",
+                    node.control().and_then(|control| teams.reconcile(&control, api, name, &self.secret)),
+                );
+            }
             revoke_failures.check("revoke replaced nodes", revoke_replaced(node, api));
             if let Some(template) = &self.guard_template {
                 let peers = node.control().and_then(|control| control.send(routes::ListPeers::request()));
@@ -100,9 +124,9 @@ impl Authority {
             }
         };
         // One missing namespace must not affect the others. Kubernetes ignores a patch that changes nothing.
-        let mut result = api.set_token(&api.namespace, &self.secret, token);
+        let mut result = api.set_secret(&api.namespace, &self.secret, "token", token);
         for namespace in &self.share_with {
-            result = result.and(api.set_token(namespace, &self.secret, token));
+            result = result.and(api.set_secret(namespace, &self.secret, "token", token));
         }
         result
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use parking_lot::Mutex;
-use velo_api::{PathFilter, redact_url};
+use velo_api::{PathFilter, ReferenceQuery, redact_url, routes};
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{Limits, SOURCE_TIMEOUT};
 use velo_context::node::Node;
@@ -22,6 +22,7 @@ use velo_pacing::Backoff;
 use velo_socket::{Client, Priority};
 
 use super::FailureLog;
+use super::resource::Spec;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a URL is checked for a new version. It is also the longest delay between its retries.
@@ -42,29 +43,32 @@ pub struct Status {
 
 /// Handle of the thread that keeps the content. Dropping it releases the content.
 pub struct Keeper {
-    pub source: String,
-    status: Arc<Mutex<Status>>,
+    pub fingerprint: String,
+    status: Arc<Mutex<Option<Status>>>,
     stop: Interrupt,
 }
 
 impl Keeper {
-    pub fn start(node: &Node, source: String) -> Self {
-        let status = Arc::new(Mutex::new(Status { state: "fetching", detail: String::new() }));
+    /// `labelled` is the version that the host has reported before this process started.
+    pub fn start(node: &Node, spec: Spec, labelled: Option<ObjectId>) -> Self {
+        let fingerprint = spec.fingerprint();
+        let status = Arc::default();
         let stop = Interrupt::never();
         let task = Task {
             node: Node { output: Output { quiet: true, ..node.output }, ..node.clone() },
-            source: source.clone(),
+            spec,
             status: Arc::clone(&status),
             stop: stop.clone(),
             held: None,
-            last_version: None,
+            last_version: labelled.map(|id| (id, None)),
             next_import: Instant::now(),
         };
         std::thread::spawn(move || task.run());
-        Self { source, status, stop }
+        Self { fingerprint, status, stop }
     }
 
-    pub fn status(&self) -> Status {
+    /// Returns `None` while the label from before a restart may still be right.
+    pub fn status(&self) -> Option<Status> {
         self.status.lock().clone()
     }
 }
@@ -84,8 +88,8 @@ struct Held {
 
 struct Task {
     node: Node,
-    source: String,
-    status: Arc<Mutex<Status>>,
+    spec: Spec,
+    status: Arc<Mutex<Option<Status>>>,
     stop: Interrupt,
     held: Option<Held>,
     /// The last complete version and its soft hold, which protects it while `held` cannot be renewed.
@@ -95,10 +99,13 @@ struct Task {
 
 impl Task {
     fn run(mut self) {
-        let is_url = import::is_url(&self.source);
+        if !self.last_version.as_ref().is_some_and(|(id, _)| self.is_local(*id)) {
+            self.report("fetching", "");
+        }
+        let is_url = import::is_url(&self.spec.source);
         let mut backoff =
             Backoff::new(POLL_INTERVAL, if is_url { URL_INTERVAL } else { MAX_NAME_RETRY_DELAY });
-        let (mut failures, step) = (FailureLog::default(), format!("keep {}", redact_url(&self.source)));
+        let (mut failures, step) = (FailureLog::default(), format!("keep {}", redact_url(&self.spec.source)));
         // A node that has just joined must first learn the members, with whom it shares the download.
         let mut delay = if is_url { POLL_INTERVAL } else { Duration::ZERO };
         while self.sleep(delay) {
@@ -135,14 +142,17 @@ impl Task {
     /// Renews or removes the file from which the node reports a failure as its problem.
     fn publish_failure(&self) {
         let dir = self.node.paths().run_dir().join(velo_api::FAILED_CONTENT_DIR);
-        let path = dir.join(BlobId::of(self.source.as_bytes()).to_hex());
-        let Status { state, detail } = self.status.lock().clone();
+        let path = dir.join(BlobId::of(self.spec.source.as_bytes()).to_hex());
+        let Some(Status { state, detail }) = self.status.lock().clone() else { return };
         // The label of the host shows the failure anyway.
         let _ = match state {
             "failed" => std::fs::create_dir_all(dir).and_then(|()| {
                 std::fs::write(
                     path,
-                    format!("the declared content {} cannot be fetched: {detail}", redact_url(&self.source)),
+                    format!(
+                        "the declared content {} cannot be fetched: {detail}",
+                        redact_url(&self.spec.source)
+                    ),
                 )
             }),
             _ => std::fs::remove_file(path),
@@ -150,7 +160,12 @@ impl Task {
     }
 
     fn report(&self, state: &'static str, detail: &str) {
-        *self.status.lock() = Status { state, detail: detail.chars().take(MAX_DETAIL_CHARS).collect() };
+        *self.status.lock() = Some(Status { state, detail: detail.chars().take(MAX_DETAIL_CHARS).collect() });
+    }
+
+    fn is_local(&self, id: ObjectId) -> bool {
+        let check = |mut velod| blobs_of(&mut velod, id).and_then(|blobs| get::all_local(&mut velod, blobs));
+        self.node.velod().and_then(check).unwrap_or(false)
     }
 
     fn update(&mut self) -> anyhow::Result<()> {
@@ -159,17 +174,24 @@ impl Task {
         if let Some(lost) = self.held.take_if(is_lost) {
             self.report("fetching", &lost.id.to_string());
         }
+        let filter = self.spec.filter()?;
         let mut progress = Progress::begin(&self.node.output, "getting", 0);
-        let id = if !import::is_url(&self.source) {
-            self.node.resolve(&self.source)?
+        let id = if !import::is_url(&self.spec.source) {
+            // The error is shown to a team, so it must not suggest the names of others.
+            self.node
+                .control()?
+                .send(routes::Resolve::request(&ReferenceQuery::new(&self.spec.source)))?
+                .id
+                .parse()?
         } else if self.held.is_none() || Instant::now() >= self.next_import {
-            self.import(&mut progress)?
+            self.import(&filter, &mut progress)?
         } else {
             return Ok(());
         };
         if self.held.as_ref().is_none_or(|held| held.id != id) {
             // Retries leave the error visible.
-            if self.status.lock().state != "failed" {
+            let has_failed = self.status.lock().as_ref().is_some_and(|status| status.state == "failed");
+            if !has_failed && !self.is_local(id) {
                 self.report("fetching", &id.to_string());
             }
             self.held = Some(self.fetch(id, &mut progress)?);
@@ -179,14 +201,13 @@ impl Task {
         Ok(())
     }
 
-    fn import(&mut self, progress: &mut Progress) -> anyhow::Result<ObjectId> {
+    fn import(&mut self, filter: &PathFilter, progress: &mut Progress) -> anyhow::Result<ObjectId> {
         self.next_import = Instant::now() + URL_INTERVAL;
-        let imported =
-            import::import(&self.node, &self.source, &PathFilter::default(), &self.stop, progress)?;
+        let imported = import::import(&self.node, &self.spec.source, filter, &self.stop, progress)?;
         if let Some(file) = imported.left_out.first() {
             bail!("cannot read {}: {}", file.name, file.reason);
         }
-        imported::record_url(&mut self.node.velod()?, imported.id, &self.source)?;
+        imported::record_url(&mut self.node.velod()?, imported.id, &self.spec.source)?;
         Ok(imported.id)
     }
 

@@ -1,14 +1,14 @@
-//! Reports the node's slow and failed transfers as events of its pod.
+//! Creates events, and reports the node's slow and failed transfers as those of its pod.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use serde_json::json;
+use serde_json::{Value, json};
 use velo_api::{CauseKind, JobPhase, Transfer, TransferKind, routes};
 use velo_context::node::Node;
 use velo_context::output;
 
-use super::api::Api;
+use super::api::{Api, collection};
 
 /// The running time from which a transfer is reported.
 const MIN_ELAPSED_MS: u64 = 30_000;
@@ -16,6 +16,52 @@ const MIN_ELAPSED_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_secs(300);
 const MAX_EVENTS_PER_PAUSE: usize = 20;
 const MAX_MESSAGE_CHARS: usize = 1000;
+
+/// The type of an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+pub(crate) enum Severity {
+    Normal,
+    Warning,
+}
+
+pub(crate) fn pod_reference(namespace: &str, name: &str, uid: &str) -> Value {
+    json!({ "apiVersion": "v1", "kind": "Pod", "namespace": namespace, "name": name, "uid": uid })
+}
+
+/// Returns the present time in the format of Kubernetes.
+pub(crate) fn timestamp() -> String {
+    humantime::format_rfc3339_seconds(SystemTime::now()).to_string()
+}
+
+/// Creates an event about the object with this reference.
+pub(crate) fn create(
+    api: &Api,
+    object: &Value,
+    severity: Severity,
+    reason: &str,
+    message: &str,
+) -> anyhow::Result<()> {
+    let [namespace, name] = ["namespace", "name"].map(|key| object[key].as_str().unwrap_or_default());
+    let event = json!({
+        "metadata": { "generateName": format!("{name}-") },
+        "involvedObject": object,
+        "type": severity,
+        "reason": reason,
+        "message": message.chars().take(MAX_MESSAGE_CHARS).collect::<String>(),
+        "source": { "component": "velo" },
+        "firstTimestamp": timestamp(), "lastTimestamp": timestamp(), "count": 1,
+    });
+    api.create(&collection(namespace, "events"), &event)
+}
+
+/// Describes the progress of a download.
+pub(crate) fn progress(done_bytes: u64, total_bytes: u64, delay: Option<&str>) -> String {
+    let amount = match total_bytes {
+        0 => "listing the files".to_owned(),
+        _ => format!("{} of {}", output::bytes(done_bytes), output::bytes(total_bytes)),
+    };
+    delay.map_or(amount.clone(), |delay| format!("{amount}; {delay}"))
+}
 
 /// Returns the reason and the message of a transfer's event.
 fn describe(transfer: &Transfer) -> Option<(&'static str, String)> {
@@ -65,19 +111,8 @@ impl Events {
                 continue;
             }
             self.0.insert(key, Instant::now());
-            let time = humantime::format_rfc3339_seconds(now).to_string();
-            let event = json!({
-                "metadata": { "generateName": format!("{pod}-") },
-                "involvedObject": { "apiVersion": "v1", "kind": "Pod", "namespace": api.namespace, "name": pod, "uid": uid },
-                "type": if transfer.error.is_some() { "Warning" } else { "Normal" },
-                "reason": reason,
-                "message": message.chars().take(MAX_MESSAGE_CHARS).collect::<String>(),
-                "source": { "component": "velo" },
-                "firstTimestamp": time,
-                "lastTimestamp": time,
-                "count": 1,
-            });
-            api.create(&["namespaces", &api.namespace, "events"], &event)?;
+            let severity = if transfer.error.is_some() { Severity::Warning } else { Severity::Normal };
+            create(api, &pod_reference(&api.namespace, &pod, &uid), severity, reason, &message)?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use velo_api::{PeerState, PeerView};
 
-use super::api::Api;
+use super::api::{Api, HOSTS, collection};
 use super::leaving::STATE_KEY;
 use super::{IDENTITY_LABEL, identity_label};
 
@@ -65,8 +65,8 @@ impl Guards {
         template_name: &str,
         peers: &[PeerView],
     ) -> anyhow::Result<()> {
-        let template = api.get(&["namespaces", &api.namespace, "podtemplates", template_name])?;
-        let path = ["namespaces", &api.namespace, "pods"];
+        let template = api.get(&collection(&api.namespace, "podtemplates"), template_name)?;
+        let path = collection(&api.namespace, "pods");
         let pods = api.list(&path, &format!("{TEMPLATE_LABEL}={template_name}"))?;
         let is_current = |pod: &Value| pod["metadata"]["name"] == pod_name(&template, identity_of(pod));
         let current: HashMap<&str, &Value> =
@@ -81,7 +81,7 @@ impl Guards {
             let selector = format!(
                 "{IDENTITY_LABEL} in ({identities}),{STATE_KEY} in (staying,moving),!{KARPENTER_LABEL}"
             );
-            for host in api.list(&["nodes"], &selector)? {
+            for host in api.list(HOSTS, &selector)? {
                 result = result.and(api.create(&path, &new_pod(&template, &host)));
             }
         }
@@ -91,7 +91,7 @@ impl Guards {
                 && current.get(identity_of(pod)).is_some_and(|new| new["status"]["phase"] == "Running");
             if has_ended || is_replaced || !wanted.contains(identity_of(pod)) {
                 let name = text(&pod["metadata"]["name"]);
-                result = result.and(api.delete(&["namespaces", &api.namespace, "pods", name]));
+                result = result.and(api.delete(&path, name));
             }
         }
         result

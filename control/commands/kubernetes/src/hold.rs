@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use reqwest::StatusCode;
 use velo_context::interrupt::Interrupt;
 
 use super::FailureLog;
@@ -55,9 +54,7 @@ impl Hold {
     fn verdict(&self, api: &Api) -> anyhow::Result<Verdict> {
         let host = match read_host(api, &self.host) {
             // An uninstallation removes the account and its rights.
-            Err(error)
-                if matches!(refusal(&error), Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) =>
-            {
+            Err(error) if matches!(refusal(&error), Some(401 | 403)) => {
                 return Ok(Verdict::Unneeded);
             }
             host => host?,
@@ -70,8 +67,9 @@ impl Hold {
             return Ok(Verdict::Finished);
         }
         // A namespace that is being deleted keeps its accounts until its pods have ended.
-        let is_deleted =
-            api.get(&["namespaces", &api.namespace]).is_ok_and(|own| own["status"]["phase"] == "Terminating");
+        let is_deleted = api
+            .get("/api/v1/namespaces", &api.namespace)
+            .is_ok_and(|own| own["status"]["phase"] == "Terminating");
         Ok(if is_deleted { Verdict::Unneeded } else { Verdict::Wait })
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_socket::join::Token;
@@ -16,10 +16,9 @@ use super::api::{Api, Metadata};
 use super::content::Keeper;
 use super::events::Events;
 use super::leaving::{Mode, follow_host};
-use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
+use super::resource::{Content, Contents, DOMAIN, Spec};
+use super::{FailureLog, IDENTITY_LABEL, certificate, identity, identity_label, labels};
 
-/// Prefix of the label and the annotation of each declared content.
-const CONTENT_PREFIX: &str = "content.velo/";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between requests for the host's labels and the token. Every host makes them.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -42,25 +41,55 @@ pub struct Host {
     /// The reaction to a host that is cordoned or about to be removed
     #[arg(long, value_name = "MODE", env = "HOST_LEAVING", default_value = "off")]
     leaving: Mode,
+    /// Also keep the content of the resources that select this host
+    #[arg(long)]
+    resources: bool,
+    /// Serve the API to pods under these DNS names, with the certificate in the Secret
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    api_names: Vec<String>,
 }
 
 /// An entry of the chart's value `content`.
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
 struct Declaration {
     name: String,
-    source: String,
-    #[serde(default)]
-    node_selector: BTreeMap<String, String>,
+    #[serde(flatten)]
+    spec: Spec,
 }
 
 impl Host {
+    /// Waits until the node can start, and adds its settings.
+    pub fn prepare(&self, node: &mut Node, api: &Api, interrupt: &Interrupt) {
+        self.wait_to_join(node, api, interrupt);
+        if !self.api_names.is_empty() {
+            let names = [&node.config.http.names[..], &self.api_names].concat().join(",");
+            node.flags.push(format!("--set=http.names={names}").into());
+        }
+        if self.needs_certificate(node) {
+            let path = certificate::path(node);
+            let mut failures = FailureLog::default();
+            while failures
+                .check("get the API's certificate", certificate::install(node, api, &self.secret))
+                .is_none()
+                && !path.exists()
+                && interrupt.sleep(POLL_INTERVAL)
+            {}
+            node.flags.push(format!("--set=http.certificate={}", path.display()).into());
+            // The clients of the endpoints do not know this certificate.
+            node.flags.push("--set=http.tls_endpoints=false".into());
+        }
+    }
+
+    fn needs_certificate(&self, node: &Node) -> bool {
+        !self.api_names.is_empty() && node.config.http.certificate.as_os_str().is_empty()
+    }
+
     /// Waits until this node belongs to the cluster of the token.
-    pub fn prepare(&self, node: &Node, api: &Api, interrupt: &Interrupt) {
+    fn wait_to_join(&self, node: &Node, api: &Api, interrupt: &Interrupt) {
         let mut given_failures = FailureLog::default();
         let mut published_failures = FailureLog::default();
         loop {
-            let published = api.token(&api.namespace, &self.secret);
+            let published = api.token(&self.secret);
             let current = published.as_ref().ok().and_then(Option::as_ref);
             let has_joined = self.token.as_ref().is_some_and(|given| {
                 let result = self.join_with_given(node, given, current);
@@ -130,7 +159,11 @@ impl Host {
 
     fn keep_content(&self, node: &Node, api: &Api, host: &str, interrupt: &Interrupt) -> anyhow::Result<()> {
         let identity = identity(node)?.context("this node belongs to no cluster")?;
-        let (mut keepers, mut metadata, mut refresh_at) = (BTreeMap::new(), None, Instant::now());
+        let resources = self.resources.then(|| Contents::watch(api));
+        let mut keepers = BTreeMap::new();
+        let mut metadata = None;
+        let mut refresh_at = Instant::now();
+        let mut certificate_failures = FailureLog::default();
         let [mut read_failures, mut list_failures, mut label_failures, mut event_failures] =
             <[FailureLog; 4]>::default();
         let mut events = Events::default();
@@ -139,7 +172,11 @@ impl Host {
                 refresh_at = Instant::now() + REFRESH_INTERVAL;
                 metadata = read_failures.check("read the labels of the host", api.host(host));
                 event_failures.check("report transfers as events", events.publish(node, api));
-                if let Ok(Some(token)) = api.token(&api.namespace, &self.secret) {
+                if self.needs_certificate(node) {
+                    certificate_failures
+                        .check("renew the API's certificate", certificate::install(node, api, &self.secret));
+                }
+                if let Ok(Some(token)) = api.token(&self.secret) {
                     ensure!(
                         token.cluster == identity.cluster,
                         "the authority has a new cluster: restarting to join it"
@@ -148,9 +185,15 @@ impl Host {
             }
             // After a failure, the next attempt waits for the refresh.
             if let Some(current) = metadata.take() {
-                list_failures
-                    .check("read the declared content", self.update_keepers(node, &current, &mut keepers));
-                metadata = match host_patch(&current, &identity.node.to_hex(), &keepers) {
+                let contents = resources.as_ref().map_or(Some(Vec::new()), Contents::list);
+                let selected = self.select(host, &current, contents.as_deref().unwrap_or_default());
+                let selected = list_failures.check("read the declared content", selected);
+                let is_known =
+                    |key: &str| selected.is_some() && (contents.is_some() || !labels::is_of_resource(key));
+                if let Some(selected) = &selected {
+                    update_keepers(node, &current, selected, &mut keepers);
+                }
+                metadata = match host_patch(&current, &identity.node.to_hex(), &keepers, is_known) {
                     Some(patch) => label_failures.check("label the host", api.patch_host(host, &patch)),
                     None => Some(current),
                 };
@@ -161,60 +204,60 @@ impl Host {
         }
     }
 
-    fn update_keepers(
+    /// Returns the content for this host, by its labels. That of a resource is the name that the controller has set.
+    fn select(
         &self,
-        node: &Node,
+        name: &str,
         host: &Metadata,
-        keepers: &mut BTreeMap<String, Keeper>,
-    ) -> anyhow::Result<()> {
+        contents: &[Content],
+    ) -> anyhow::Result<BTreeMap<String, Spec>> {
         let declared: Vec<Declaration> = serde_json::from_slice(&std::fs::read(&self.content)?)?;
-        let selected: BTreeMap<String, String> = declared
-            .into_iter()
-            .filter(|entry| {
-                entry.node_selector.iter().all(|(key, value)| host.labels.get(key) == Some(value))
-            })
-            .map(|entry| (format!("{CONTENT_PREFIX}{}", entry.name), entry.source))
-            .collect();
-        keepers.retain(|label, keeper| selected.get(label) == Some(&keeper.source));
-        for (label, source) in selected {
-            keepers.entry(label).or_insert_with(|| Keeper::start(node, source));
+        let declared = declared.into_iter().filter(|entry| entry.spec.selects(&host.labels));
+        let mut selected =
+            BTreeMap::from_iter(declared.map(|entry| (format!("{DOMAIN}/{}", entry.name), entry.spec)));
+        for Content { key, spec, status, .. } in contents {
+            let has_copy = spec.copies.is_some() && status.policy_hosts.iter().any(|chosen| chosen == name);
+            if status.version.is_some() && (has_copy || spec.selects(&host.labels)) {
+                selected.insert(key.label(), Spec { source: key.velo_name(), ..Spec::default() });
+            }
         }
-        Ok(())
+        Ok(selected)
     }
 }
 
-/// Returns the changes to the metadata of the host, if it needs any.
-fn host_patch(current: &Metadata, node: &str, keepers: &BTreeMap<String, Keeper>) -> Option<Value> {
+fn update_keepers(
+    node: &Node,
+    host: &Metadata,
+    selected: &BTreeMap<String, Spec>,
+    keepers: &mut BTreeMap<String, Keeper>,
+) {
+    let mut earlier = std::mem::take(keepers);
+    for (label, spec) in selected {
+        let keeper = match earlier.remove(label) {
+            Some(keeper) if keeper.fingerprint == spec.fingerprint() => keeper,
+            Some(_) => Keeper::start(node, spec.clone(), None),
+            None => {
+                Keeper::start(node, spec.clone(), host.annotations.get(label).and_then(|id| id.parse().ok()))
+            }
+        };
+        keepers.insert(label.clone(), keeper);
+    }
+}
+
+/// Returns the changes to the metadata of the host. A label stays as it is until its declaration and state are known.
+fn host_patch(
+    current: &Metadata,
+    node: &str,
+    keepers: &BTreeMap<String, Keeper>,
+    is_known: impl Fn(&str) -> bool,
+) -> Option<Value> {
     let mut wanted = Metadata::default();
     wanted.labels.insert(IDENTITY_LABEL.to_owned(), identity_label(node).to_owned());
-    for (key, keeper) in keepers {
-        let status = keeper.status();
+    for (key, status) in keepers.iter().filter_map(|(key, keeper)| Some((key, keeper.status()?))) {
         wanted.labels.insert(key.clone(), status.state.to_owned());
         wanted.annotations.insert(key.clone(), status.detail);
     }
-    let labels = merge_patch(&current.labels, &wanted.labels);
-    let annotations = merge_patch(&current.annotations, &wanted.annotations);
-    (!labels.is_empty() || !annotations.is_empty())
-        .then(|| json!({ "labels": labels, "annotations": annotations }))
-}
-
-fn merge_patch(current: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> Map<String, Value> {
-    let keys = current.keys().filter(|key| key.starts_with(CONTENT_PREFIX)).chain(wanted.keys());
-    keys.filter(|key| current.get(*key) != wanted.get(*key))
-        .map(|key| (key.clone(), json!(wanted.get(key))))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_patch_touches_only_velos_outdated_keys() {
-        let host = |labels| Metadata::deserialize(json!({ "labels": labels })).expect("metadata");
-        let patch = |labels| host_patch(&host(labels), "ab", &BTreeMap::new());
-        assert_eq!(patch(json!({ "pool": "gpu", IDENTITY_LABEL: "ab" })), None);
-        let changes = patch(json!({ "pool": "gpu", "content.velo/old": "ready" })).expect("changes");
-        assert_eq!(changes["labels"], json!({ "content.velo/old": null, IDENTITY_LABEL: "ab" }));
-    }
+    labels::patch(current, &wanted, |key| {
+        labels::is_of_content(key) && is_known(key) && !keepers.contains_key(key)
+    })
 }

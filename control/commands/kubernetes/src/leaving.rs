@@ -4,14 +4,13 @@
 
 use std::time::Duration;
 
-use reqwest::StatusCode;
 use serde_json::{Value, json};
 use velo_api::{LeavingOptions, LeavingState, routes};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 
 use super::FailureLog;
-use super::api::{Api, refusal};
+use super::api::{Api, HOSTS, if_found};
 
 /// The label of a host with the [`LeavingState`] of its node, and the annotation with the progress.
 pub(crate) const STATE_KEY: &str = "leaving.velo/state";
@@ -55,10 +54,7 @@ impl Outlook {
 
 /// Returns a Node, or null if it was deleted.
 pub(crate) fn read_host(api: &Api, name: &str) -> anyhow::Result<Value> {
-    match api.get(&["nodes", name]) {
-        Err(error) if refusal(&error) == Some(StatusCode::NOT_FOUND) => Ok(Value::Null),
-        result => result,
-    }
+    Ok(if_found(api.get(HOSTS, name))?.unwrap_or_default())
 }
 
 /// The reaction to a host that goes away.

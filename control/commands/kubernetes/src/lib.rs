@@ -2,10 +2,13 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `api` | the few calls to the API server |
+//! | `api` | blocking calls and watches, with kube-rs |
 //! | `authority` | creates the cluster, rotates the join token, and revokes replaced identities |
 //! | `host` | joins, and reports the host's identity and content as labels |
 //! | `content` | keeps one declared name or URL on the host |
+//! | `labels`, `events` | report to Kubernetes |
+//! | `teams`, `rights`, `certificate` | make pods clients, with the rights of their service accounts |
+//! | `resource`, `controller` | give each `Content` a name, a policy and a status |
 //! | `leaving` | makes the node leave while its host is about to go away |
 //! | `guards`, `hold` | keep a pod on each host whose eviction lasts until the node has left |
 //! | `volumes` | mounts the volumes of the CSI driver |
@@ -15,12 +18,18 @@
 
 pub mod api;
 pub mod authority;
+mod certificate;
 mod content;
+mod controller;
 mod events;
 mod guards;
 pub mod hold;
 pub mod host;
+pub mod labels;
 mod leaving;
+mod resource;
+mod rights;
+mod teams;
 pub mod volumes;
 
 use velo_authority::identity::Identity;

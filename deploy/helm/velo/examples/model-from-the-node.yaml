@@ -1,5 +1,5 @@
 # Copies a model that the host's Velo node fetches. Content that another pod on the host has used is available at once.
-# The pod is in the group that may use the node. Its hostPath needs a privileged namespace; mounted-model.yaml does not.
+# The pod is in the group that may use the node, with all rights. Its hostPath needs a privileged namespace; copy-model.yaml does not.
 apiVersion: v1
 kind: Pod
 metadata:

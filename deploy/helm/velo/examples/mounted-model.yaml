@@ -1,4 +1,5 @@
 # Mounts a model, which can be read before it has arrived on the host. Needs the chart's `csi.enabled`.
+# The pod's namespace needs the right to read the name, as in `teams: {default: {read: [models]}}`.
 apiVersion: v1
 kind: Pod
 metadata:

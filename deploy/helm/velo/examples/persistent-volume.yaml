@@ -1,4 +1,5 @@
 # A model as a claim, for charts and operators that accept no inline volume. Kubernetes requires the sizes, and Velo ignores them.
+# The pod's namespace needs the right to read the name, as in `teams: {default: {read: [models]}}`.
 apiVersion: v1
 kind: PersistentVolume
 metadata:

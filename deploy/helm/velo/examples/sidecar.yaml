@@ -1,6 +1,7 @@
 # A pod with a node of its own, for clusters without the DaemonSet's host folders. It joins, runs beside the application for as
 # long as that runs (sidecar containers need Kubernetes 1.29), and serves its content to other nodes.
 # Its namespace must be Velo's, or be listed in the chart's `token.namespaces`.
+# Such a node is a member, with all rights on all content. In a cluster that teams share, use copy-model.yaml.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -15,7 +16,8 @@ spec:
   initContainers:
     - name: join
       image: velo:0.17.0
-      args: [cluster, join, "$(AUTHORITY)"]
+      # Status 4 means that the authority does not answer, as during its restart.
+      command: [sh, -c, 'until velo cluster join "$AUTHORITY"; do [ $? = 4 ] || exit 1; sleep 2; done']
       env:
         - name: VELO_TOKEN
           valueFrom: {secretKeyRef: {name: velo-token, key: token}}
@@ -37,6 +39,8 @@ spec:
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
+        # The node writes and serves the model here. Otherwise it would keep a second copy.
+        - {name: models, mountPath: /models}
     - name: model
       image: velo:0.17.0
       # After a reboot this runs again. --delete removes the files of the version before.

@@ -1,4 +1,14 @@
-# vLLM serves a gated model from a volume, with the values of docs/guides/kubernetes.md. The pod needs no token.
+# Declares a gated model for the hosts with GPUs, and serves it with vLLM. docs/guides/kubernetes.md has the steps.
+apiVersion: k8s.velo/v1alpha1
+kind: Content
+metadata:
+  name: llama
+spec:
+  source: hf://meta-llama/Llama-3.2-1B-Instruct
+  exclude: [original/]
+  secretName: hugging-face
+  nodeSelector: {nvidia.com/gpu.present: "true"}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -24,7 +34,8 @@ spec:
             - weight: 100
               preference:
                 matchExpressions:
-                  - {key: content.velo/llama, operator: In, values: [ready]}
+                  # NAMESPACE.content.velo/NAME
+                  - {key: default.content.velo/llama, operator: In, values: [ready]}
       containers:
         - name: vllm
           image: vllm/vllm-openai:v0.8.2
@@ -53,7 +64,7 @@ spec:
           csi:
             driver: csi.velo
             readOnly: true
-            volumeAttributes: {content: "hf://meta-llama/Llama-3.2-1B-Instruct"}
+            volumeAttributes: {resource: llama}
         # For the processes of tensor parallelism.
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 8Gi}}
 ---

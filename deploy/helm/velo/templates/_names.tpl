@@ -37,11 +37,11 @@ livenessProbe:
 {{- /* Converts a number, or a quantity such as 1.5Gi or "200 GB", to bytes. */}}
 {{- define "velo.bytes" -}}
 {{- $text := kindIs "string" . | ternary (toString .) (int64 . | toString) | nospace }}
-{{- if not (regexMatch "^[0-9]+([.][0-9]+)?([kKMGT]i?B?)?$" $text) }}
-{{- fail (printf "%q is no amount of memory: write node.memory and the memory of node.resources like 200Gi" $text) }}
+{{- if not (regexMatch "^[0-9]+([.][0-9]+)?([kKMGTP]i?B?)?$" $text) }}
+{{- fail (printf "%q is no size: write node.memory, the memory of node.resources and the quota of a team like 200Gi" $text) }}
 {{- end }}
-{{- $units := dict "" 1 "K" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "KI" 1024 "MI" 1048576 "GI" 1073741824 "TI" 1099511627776 }}
-{{- mulf (regexFind "^[0-9.]+" $text) (regexFind "[kKMGT]i?" $text | upper | get $units) | int64 }}
+{{- $units := dict "" 1 "K" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "KI" 1024 "MI" 1048576 "GI" 1073741824 "TI" 1099511627776 "PI" 1125899906842624 }}
+{{- mulf (regexFind "^[0-9.]+" $text) (regexFind "[kKMGTP]i?" $text | upper | get $units) | int64 }}
 {{- end }}
 {{- /* The value `leaving` as JSON. It repeats the defaults, which `--reuse-values` lacks after 0.16.0. */}}
 {{- define "velo.leaving" -}}
@@ -52,6 +52,23 @@ livenessProbe:
 {{- $hasPolicies := semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
 {{- set $leaving "guard" (and $leaving.enabled $leaving.guard $hasPolicies) | toJson }}
 {{- end }}
+{{- /* The start of the names of objects without a namespace. */}}
+{{- define "velo.globalName" -}}
+{{ .Release.Namespace | default "default" }}.{{ .Release.Name }}
+{{- end }}
+{{- define "velo.priorityClass" -}}
+{{ .Values.node.priorityClassName | default (ternary (include "velo.globalName" . | printf "velo.%s") "" (not (not .Values.priorityClass))) }}
+{{- end }}
+{{- /* The DNS names under which pods reach the API. */}}
+{{- define "velo.apiNames" -}}
+{{- $names := list }}
+{{- range $service := list "api" "local" }}
+{{- range list "" ".%s" ".%s.svc" ".%s.svc.cluster.local" }}
+{{- $names = replace "%s" ($.Release.Namespace | default "default") . | printf "%s-%s%s" $.Release.Name $service | append $names }}
+{{- end }}
+{{- end }}
+{{- join "," $names }}
+{{- end }}
 {{- define "velo.account" -}}
 {{ .Values.serviceAccount.name | default .Release.Name }}
 {{- end }}
@@ -59,6 +76,9 @@ livenessProbe:
 {{ .Release.Name }}-authority.{{ .Release.Namespace }}.svc:{{ .Values.ports.data }}
 {{- end }}
 {{- define "velo.endpointPorts" -}}
+{{- if .Values.teams }}
+- {name: api, port: {{ .Values.ports.http }}}
+{{- end }}
 {{- range $name, $endpoint := .Values.endpoints }}
 {{- if $endpoint.enabled }}
 - {name: {{ $name }}, port: {{ $endpoint.port }}}

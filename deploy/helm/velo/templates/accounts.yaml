@@ -1,6 +1,6 @@
 {{- $node := include "velo.account" . }}
 {{- $authority := printf "%s-authority" .Release.Name }}
-{{- $prefix := printf "%s.%s" (.Release.Namespace | default "default") .Release.Name }}
+{{- $prefix := include "velo.globalName" . }}
 {{- if not .Values.serviceAccount.name }}
 apiVersion: v1
 kind: ServiceAccount
@@ -79,7 +79,8 @@ spec:
     - message: Velo may change only its own {{ . }}
       expression: >-
         [object, oldObject].all(host, host.metadata.?{{ . }}.orValue({}).all(key,
-        key.startsWith("content.velo/") || key in ["identity.velo/node", "leaving.velo/state"] ||
+        key.startsWith("content.velo/") || key.contains(".content.velo/") ||
+        key in ["identity.velo/node", "leaving.velo/state"] ||
         object.metadata.?{{ . }}[?key] == oldObject.metadata.?{{ . }}[?key]))
     {{- end }}
 ---

@@ -1,3 +1,4 @@
+{{- include "velo.normalise" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -27,6 +28,9 @@ spec:
       {{- with .Values.authority.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- with include "velo.priorityClass" . }}
+      priorityClassName: {{ . }}
+      {{- end }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.node.drainSeconds 30 }}
       {{- with .Values.imagePullSecrets }}
@@ -54,9 +58,13 @@ spec:
             {{- range .Values.token.namespaces }}
             - --share-with={{ . }}
             {{- end }}
+            {{- if and .Values.teams .Values.contentResource }}
+            - --resources
+            {{- end }}
             - --set=replication.target=false
           workingDir: /tmp
           {{- include "velo.environment" . | nindent 10 }}
+            - {name: TEAMS_CONFIG_MAP, value: "{{ .Release.Name }}-teams"}
             {{- if (include "velo.leaving" . | fromJson).guard }}
             - {name: GUARD_TEMPLATE, value: "{{ .Release.Name }}-guard"}
             {{- end }}

@@ -1,3 +1,4 @@
+{{- include "velo.normalise" . -}}
 # Running drivers of 0.14.0 read this for each mount, so it has only keys that they know.
 apiVersion: v1
 kind: ConfigMap

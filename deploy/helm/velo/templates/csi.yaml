@@ -1,3 +1,4 @@
+{{- include "velo.normalise" . -}}
 {{- if .Values.csi.enabled }}
 {{- range $name, $mode := dict "csi.velo" "Ephemeral" "pv.csi.velo" "Persistent" }}
 apiVersion: storage.k8s.io/v1
@@ -14,6 +15,18 @@ spec:
   volumeLifecycleModes: [{{ $mode }}]
 ---
 {{- end }}
+{{- $account := printf "%s-csi" .Release.Name }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $account }}
+  labels: {{- include "velo.labels" . | nindent 4 }}
+{{- $rules := list `{apiGroups: [""], resources: [events], verbs: [create]}` }}
+{{- if and .Values.teams .Values.contentResource }}
+{{- $rules = append $rules `{apiGroups: [k8s.velo], resources: [contents], verbs: [get]}` }}
+{{- end }}
+{{- include "velo.role" (dict "root" . "name" "csi" "account" $account "rules" $rules) }}
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -33,7 +46,9 @@ spec:
       labels: {{- include "velo.labels" . | nindent 8 }}
         app.kubernetes.io/component: csi
     spec:
-      automountServiceAccountToken: false
+      # For the events of pods that wait.
+      serviceAccountName: {{ $account }}
+      automountServiceAccountToken: true
       enableServiceLinks: false
       # The processes that serve volumes outlive this pod, so they need namespaces that do too.
       hostPID: true
@@ -59,6 +74,9 @@ spec:
             - --registry={{ .Values.csi.kubelet }}/plugins_registry
             {{- if .Values.csi.urls }}
             - --urls
+            {{- end }}
+            {{- if .Values.teams }}
+            - --teams
             {{- end }}
             - --cgroup-root=/host/cgroup
             - --timeout={{ .Values.csi.timeout }}

@@ -1,3 +1,4 @@
+{{- include "velo.normalise" . -}}
 {{- $leaving := include "velo.leaving" . | fromJson }}
 {{- if $leaving.guard }}
 {{- $name := printf "%s-guard" .Release.Name }}
@@ -27,7 +28,7 @@ template:
     terminationGracePeriodSeconds: {{ int64 $leaving.holdSeconds }}
     # The pod bypasses the scheduler, so no other effect applies to it.
     tolerations: [{operator: Exists, effect: NoExecute}]
-    {{- with .Values.node.priorityClassName }}
+    {{- with include "velo.priorityClass" . }}
     priorityClassName: {{ . }}
     {{- end }}
     {{- with .Values.imagePullSecrets }}

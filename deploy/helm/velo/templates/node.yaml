@@ -1,3 +1,4 @@
+{{- include "velo.normalise" . -}}
 {{- $rdmaResources := and .Values.node.rdma .Values.node.rdmaResources }}
 {{- $mountsDevices := and .Values.node.rdma (not $rdmaResources) }}
 {{- if and .Values.oci.enabled (not .Values.node.hostNetwork) }}
@@ -47,7 +48,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
       terminationGracePeriodSeconds: {{ add .Values.node.drainSeconds 30 (ternary $leaving.holdSeconds 0 $leaving.enabled) }}
-      {{- with .Values.node.priorityClassName }}
+      {{- with include "velo.priorityClass" . }}
       priorityClassName: {{ . }}
       {{- end }}
       {{- with .Values.node.nodeSelector }}
@@ -93,6 +94,13 @@ spec:
             - --secret={{ .Release.Name }}-token
             - --join={{ include "velo.authorityAddress" . }}
             - --content=/etc/velo-content/content.json
+            {{- if .Values.teams }}
+            - --set=http.listen={{ include "velo.wildcard" . }}:{{ .Values.ports.http }}
+            - --api-names={{ include "velo.apiNames" . }}
+            {{- if .Values.contentResource }}
+            - --resources
+            {{- end }}
+            {{- end }}
             {{- range $name, $endpoint := .Values.endpoints }}
             {{- if $endpoint.enabled }}
             - --set={{ eq $name "git" | ternary "repositories" $name }}.listen={{ include "velo.wildcard" $ }}:{{ $endpoint.port }}

@@ -1,3 +1,4 @@
+{{- include "velo.normalise" . -}}
 {{- if .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -14,6 +15,9 @@ spec:
         - {port: {{ .Values.ports.data }}, protocol: TCP}
         - {port: {{ .Values.ports.data }}, protocol: UDP}
         - {port: {{ .Values.ports.udp }}, endPort: {{ add .Values.ports.udp 63 }}, protocol: UDP}
+        {{- if .Values.teams }}
+        - {port: {{ .Values.ports.http }}, protocol: TCP}
+        {{- end }}
         {{- range .Values.endpoints }}
         {{- if .enabled }}
         - {port: {{ .port }}, protocol: TCP}

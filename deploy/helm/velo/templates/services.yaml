@@ -1,3 +1,4 @@
+{{- include "velo.normalise" . -}}
 # Address of the authority's pod, through which new nodes join.
 apiVersion: v1
 kind: Service

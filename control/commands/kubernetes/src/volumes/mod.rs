@@ -3,68 +3,31 @@
 //! A FUSE mount breaks for good when its last process ends. So these processes depend on nothing that ends
 //! with the driver: not its cgroup, its standard error or its configuration file.
 
+mod policy;
 pub mod processes;
 pub mod records;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use velo_api::redact_url;
 use velo_context::exit::{NOT_FOUND, UNREACHABLE, USAGE};
-use velo_context::node::Node;
-use velo_copy::get::import;
-use velo_csi::{AccessRule, Code, Status, Volume, Volumes};
+use velo_context::node::{Node, SOURCE_KEYS_VARIABLE};
+use velo_csi::{Code, Status, Volume, Volumes};
 
+pub use self::policy::Policy;
+use self::policy::Source;
 use self::processes::Launcher;
 use self::records::{LISTING, LockedRecord, Record, Records};
-
-/// The options for new volumes.
-#[derive(Debug, Clone, clap::Args)]
-pub struct Policy {
-    /// Also allow pods to mount URLs. Velo reads them with the credentials of this node
-    #[arg(long)]
-    urls: bool,
-    /// Let pods mount only content that a rule allows, such as team=models/*. Can be repeated
-    #[arg(long, value_name = "NAMESPACE=CONTENT")]
-    allow: Vec<AccessRule>,
-    /// Time for which a read waits for its content, unless the volume has its own `timeout`
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
-    timeout: Duration,
-    /// Mount nothing, and exit when the last volume is unmounted or another driver starts
-    #[arg(long, hide = true)]
-    pub unmount_only: bool,
-}
-
-impl Policy {
-    fn check(&self, volume: &Volume) -> Result<(), Status> {
-        if self.unmount_only {
-            return Err(Status::new(
-                Code::Unavailable,
-                "the pod of Velo's driver is not running on this host",
-            ));
-        }
-        if !self.urls && import::is_url(&volume.content) {
-            let reason = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls` (`csi.urls` in the chart)";
-            return Err(Status::new(Code::InvalidArgument, reason));
-        }
-        if !self.allow.is_empty() && !self.allow.iter().any(|rule| rule.allows(volume)) {
-            let (namespace, content) =
-                (volume.namespace.as_deref().unwrap_or_default(), redact_url(&volume.content));
-            let reason = format!(
-                "the namespace `{namespace}` may not mount {content}: add it to `csi.allow` in the chart"
-            );
-            return Err(Status::new(Code::PermissionDenied, reason));
-        }
-        Ok(())
-    }
-}
+use self::waiting::Waiting;
+use crate::api::Api;
 
 /// The volumes of this host.
 #[derive(Clone)]
@@ -73,6 +36,8 @@ pub struct Mounts {
     policy: Policy,
     records: Records,
     launcher: Arc<Launcher>,
+    /// Without a service account, the driver creates no events.
+    api: Option<Arc<Api>>,
     /// Processes that are still mounting, by target path.
     mounting: Arc<Mutex<BTreeMap<PathBuf, Pid>>>,
 }
@@ -80,7 +45,14 @@ pub struct Mounts {
 impl Mounts {
     /// Creates the driver's set of volumes.
     pub fn new(node: &Node, policy: Policy, records: Records, launcher: Arc<Launcher>) -> Self {
-        Self { node: node.clone(), policy, records, launcher, mounting: Arc::default() }
+        Self {
+            node: node.clone(),
+            policy,
+            records,
+            launcher,
+            api: Api::in_cluster().ok().map(Arc::new),
+            mounting: Arc::default(),
+        }
     }
 
     /// Stops the processes that have not mounted their volume yet.
@@ -91,7 +63,13 @@ impl Mounts {
     }
 
     /// Starts the process that serves a volume, and waits until it is mounted. Returns the version of the content.
-    fn mount(&self, volume: &Volume, id: Option<&str>, lock: &LockedRecord) -> Result<String, Status> {
+    fn mount(
+        &self,
+        volume: &Volume,
+        source: &Source,
+        id: Option<&str>,
+        lock: &LockedRecord,
+    ) -> Result<String, Status> {
         let timeout = volume.timeout.clone().unwrap_or(format!("{}ms", self.policy.timeout.as_millis()));
         let mut command = self.launcher.command();
         // A pod would keep an incomplete version for its whole life.
@@ -102,7 +80,11 @@ impl Mounts {
             Some(listing) => format!("--listing={listing}"),
             None => format!("--id={id}"),
         }));
-        command.args(["--", &volume.content]).arg(&volume.target);
+        command.args(volume.include.iter().map(|pattern| format!("--include={pattern}")));
+        if let Some(keys) = &source.keys {
+            command.env(SOURCE_KEYS_VARIABLE, serde_json::to_string(keys).map_err(internal_error)?);
+        }
+        command.args(["--", &source.content]).arg(&volume.target);
         command.stdin(lock.share().map_err(internal_error)?).stdout(Stdio::piped());
         let mut child = self.launcher.spawn(command).map_err(internal_error)?;
         self.mounting.lock().insert(volume.target.clone(), Pid::from_child(&child));
@@ -118,17 +100,17 @@ impl Mounts {
             return Ok(format!("{LISTING}{listing}"));
         }
         let reason = result["error"].as_str().unwrap_or("the mount process exited");
-        let code = match result["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {
-            Some(USAGE) => Code::InvalidArgument,
-            Some(NOT_FOUND) => Code::NotFound,
-            Some(UNREACHABLE) => Code::Unavailable,
-            _ => Code::Internal,
-        };
-        Err(Status::new(code, reason))
+        let status = result["status"].as_u64().and_then(|status| u8::try_from(status).ok());
+        Err(Status::new(status.map_or(Code::Internal, code_of), reason))
     }
 
     /// Mounts a volume, with the version of its `earlier` mount if it had one.
-    fn mount_and_record(&self, volume: &Volume, earlier: Option<Record>) -> Result<String, Status> {
+    fn mount_and_record(
+        &self,
+        volume: &Volume,
+        source: &Source,
+        earlier: Option<Record>,
+    ) -> Result<String, Status> {
         let Some(lock) = self.records.lock(&volume.target).map_err(internal_error)? else {
             return Err(Status::new(
                 Code::Aborted,
@@ -137,11 +119,15 @@ impl Mounts {
         };
         std::fs::create_dir_all(&volume.target).map_err(internal_error)?;
         if let Some(id) = earlier.filter(|record| record.describes(volume)).and_then(|record| record.id) {
-            return self.mount(volume, Some(&id), &lock);
+            return self.mount(volume, source, Some(&id), &lock);
         }
         lock.write(&Record::new(volume, None)).map_err(internal_error)?;
+        let waiting = Waiting { node: &self.node, api: self.api.as_deref(), pod: &volume.pod };
+        let mounted = waiting
+            .for_version(source)
+            .and_then(|id| waiting.during(source, || self.mount(volume, source, id.as_deref(), &lock)));
         // Kubelet does not unpublish a volume that it never got.
-        let id = self.mount(volume, None, &lock).inspect_err(|_| _ = self.records.remove(&volume.target))?;
+        let id = mounted.inspect_err(|_| _ = self.records.remove(&volume.target))?;
         lock.write(&Record::new(volume, Some(id.clone()))).map_err(internal_error)?;
         Ok(id)
     }
@@ -172,10 +158,10 @@ impl Volumes for Mounts {
             }
         }
         // A changed policy does not affect mounted volumes, which kubelet publishes again and again.
-        self.policy.check(volume)?;
+        let source = self.policy.admit(&self.node, volume)?;
         let (content, target) = (redact_url(&volume.content), volume.target.display());
         let id = self
-            .mount_and_record(volume, record)
+            .mount_and_record(volume, &source, record)
             .inspect_err(|status| tracing::warn!(content, %target, error = status.message, "not mounted"))?;
         tracing::info!(content, id, %target, "mounted");
         Ok(())
@@ -196,6 +182,16 @@ impl Volumes for Mounts {
             tracing::info!(target = %target.display(), "unmounted");
         }
         self.records.remove(target).map_err(internal_error)
+    }
+}
+
+/// Translates the exit status of a command.
+fn code_of(status: u8) -> Code {
+    match status {
+        USAGE => Code::InvalidArgument,
+        NOT_FOUND => Code::NotFound,
+        UNREACHABLE => Code::Unavailable,
+        _ => Code::Internal,
     }
 }
 

@@ -1,0 +1,1 @@
+../helm/velo/files/velo.rules.yml
