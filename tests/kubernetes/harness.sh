@@ -2,7 +2,8 @@
 # Functions for the steps of tests/kubernetes/run: access to the cluster, models, and pods that read them.
 
 cluster() { "$repository/tests/kubernetes/cluster" "$@"; }
-kubectl() { cluster run kubectl "$@"; }
+# With $team, it acts as a user who has the role `edit` in that namespace.
+kubectl() { cluster run kubectl ${team:+-n "$team" --as "$team"} "$@"; }
 helm() { cluster run helm "$@"; }
 say() { echo "--- $SECONDS s: $*"; }
 
@@ -67,14 +68,15 @@ push_image() { # registry, tag
     \"mediaType\": \"$type.manifest.v1+json\", \"config\": $(descriptor config config.v1+json), \"layers\": [$(descriptor layer layer.v1.tar)]}"
 }
 
-# Starts a pod under the `restricted` profile, with a volume at /model.
+# Starts a pod under the `restricted` profile, with a volume at /model. $placement replaces the host.
 start_pod() { # name, host, volume, script, further fields of the container
   kubectl create -f - << END
 apiVersion: v1
 kind: Pod
 metadata: {name: $1}
 spec:
-  nodeName: n$2
+  ${placement:-nodeName: n$2}
+  serviceAccountName: ${account:-default}
   terminationGracePeriodSeconds: 1
   securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, fsGroup: 2000, seccompProfile: {type: RuntimeDefault}}
   volumes: [{name: model, $3}]
@@ -88,11 +90,13 @@ spec:
 END
 }
 volume() { echo "csi: {driver: csi.velo, readOnly: true, volumeAttributes: {content: '$1', lazy: 'true'${2:-}}}"; }
+example() { sed "s|image: velo:|image: registry.example/velo:|; s|^spec:|&\n  nodeName: n2\n  terminationGracePeriodSeconds: 5|" "deploy/helm/velo/examples/$1.yaml"; }
+has_model() { prints "^$2\$" kubectl exec "$1" -- sh -ec 'cd /model; sha256sum -cs sums; cat version'; } # pod, version
 ready() { kubectl wait --for condition=Ready --timeout "${KB_TIMEOUT:-300}s" pod "$@"; }
 
 # Starts a pod that exits at its first error. Each round needs the mount's process, and a new shard from the other host.
-start_reader() {
-  start_pod reader 2 "$(volume models/llama-3:prod "${1:-}")" \
+start_reader() { # further attributes, or another volume
+  start_pod reader 2 "${2:-$(volume models/llama-3:prod "${1:-}")}" \
     'cd /model; while :; do stat -f . > /dev/null; while read -r sum; do stat -f . > /dev/null; echo "$sum" | sha256sum -c; sleep 1; done < sums; done'
   ready reader
 }
@@ -105,6 +109,8 @@ reader_is_unharmed() { # version
 }
 
 diagnose() {
+  local team=
+  kubectl get content -A
   kubectl get pods -A -o wide
   kubectl get events -A --field-selector type=Warning --sort-by .lastTimestamp | tail -12
   kubectl -n velo logs -l app.kubernetes.io/name=velo --all-containers --prefix --ignore-errors --tail 8
