@@ -181,7 +181,19 @@ team_limits() {
   start_pod changed 2 "$(resource second)"
   ready changed
   has_model changed team-b
-  kubectl delete pod/changed content/second
+  kubectl delete pod changed
+
+  say "a resource that is created again while the authority is down does not get the old files"
+  team='' kubectl -n velo scale statefulset velo-authority --replicas 0
+  team='' kubectl -n velo wait --for delete pod/velo-authority-0 --timeout 120s
+  kubectl delete content second
+  declare_content second "source: 's3://team-b/second/version', secretName: bucket, refresh: 1h"
+  start_pod single 1 "$(resource second)"
+  has_event pod/single 'has no status yet'
+  team='' kubectl -n velo scale statefulset velo-authority --replicas 1
+  ready single
+  prints '^second$' kubectl exec single -- cat /model/version
+  kubectl delete pod/single content/second
 }
 
 team_failures() {

@@ -4,7 +4,7 @@
 //! identified, so they look them up here.
 
 use anyhow::ensure;
-use velo_api::{AccessTokenView, Right, SourceKeys, Trust, Validity, redact_url};
+use velo_api::{AccessTokenView, KeysError, Right, SourceKeys, Trust, Validity, redact_url};
 use velo_copy::get::import::is_url;
 use velo_peers::refs::{RefName, is_internal};
 
@@ -56,17 +56,20 @@ impl<'a> Rights<'a> {
         if let Some(keys) = keys {
             return Ok(keys.check(source)?);
         }
-        let (subject, remedy) = if is_url(source) {
-            (source, " with the credentials of the hosts: name a Secret with its keys, or")
-        } else {
-            let name = source.split_once('@').map_or(source, |(name, _)| name);
-            let is_name = name.parse::<RefName>().is_ok() && !is_internal(name);
-            ensure!(
-                is_name,
-                "`{name}` is no name or URL, and an id gives no access: write NAME or NAME@VERSION"
-            );
-            (name, ":")
-        };
+        let (subject, remedy) =
+            if SourceKeys::from_variables(source, &Default::default()) != Err(KeysError::Scheme) {
+                (source, " with the credentials of the hosts: name a Secret with its keys, or")
+            } else if is_url(source) {
+                (source, ":")
+            } else {
+                let name = source.split_once('@').map_or(source, |(name, _)| name);
+                let is_name = name.parse::<RefName>().is_ok() && !is_internal(name);
+                ensure!(
+                    is_name,
+                    "`{name}` is no name or URL, and an id gives no access: write NAME or NAME@VERSION"
+                );
+                (name, ":")
+            };
         ensure!(
             self.0.grants.iter().any(|grant| grant.right >= Right::Read && grant.on.covers(subject)),
             "`{}` may not read {}{remedy} add it to `read` under `teams` in the chart",

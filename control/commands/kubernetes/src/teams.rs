@@ -207,12 +207,21 @@ impl Teams {
         let settings = serde_json::from_str(map["data"]["teams.json"].as_str().unwrap_or_default())?;
         let result = apply(control, api, secret, &settings);
         let failure = result.as_ref().err().map(|error| format!("{error:#}"));
-        if let Some(message) = failure.as_ref().filter(|_| failure != self.reported) {
+        if failure != self.reported {
             let object = json!({
                 "apiVersion": "v1", "kind": "ConfigMap", "namespace": api.namespace, "name": name, "uid": map["metadata"]["uid"],
             });
             // The log has the failure too.
-            let _ = events::create(api, &object, Severity::Warning, "TeamFailed", message);
+            let _ = match &failure {
+                Some(message) => events::create(api, &object, Severity::Warning, "TeamFailed", message),
+                None => events::create(
+                    api,
+                    &object,
+                    Severity::Normal,
+                    "TeamsApplied",
+                    "all teams have their rights",
+                ),
+            };
         }
         self.reported = failure;
         self.applied = result.is_ok().then(|| (map, Instant::now()));

@@ -37,7 +37,7 @@ pub enum SourceKeys {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeysError {
     /// They are for another service.
-    #[error("the keys do not fit this URL: they work for their own one of s3://, gs://, az:// and hf://")]
+    #[error("these keys are not for this kind of URL: only s3://, gs://, az:// and hf:// take keys")]
     Scheme,
     /// A variable is missing or empty.
     #[error("the key {0} is missing or empty: add it")]

@@ -34,7 +34,7 @@ spec:
             - weight: 100
               preference:
                 matchExpressions:
-                  # NAMESPACE.content.velo/NAME
+                  # Replace `default` with the namespace of the Content.
                   - {key: default.content.velo/llama, operator: In, values: [ready]}
       containers:
         - name: vllm

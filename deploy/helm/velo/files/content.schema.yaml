@@ -43,7 +43,9 @@ properties:
       refresh:
         description: The interval at which the URL is read again, such as 15m. Without it, the version stays until source, include or exclude changes.
         type: string
-        pattern: ^([1-9][0-9]{0,5}[mhd])+$
+        maxLength: 32
+        x-kubernetes-validations:
+          - {rule: 'self.matches("^([1-9][0-9]{0,5}[mhd])+$")', message: "write minutes, hours or days, such as 15m, 6h or 1d"}
   status:
     type: object
     properties:

@@ -3,6 +3,7 @@
 //! A FUSE mount breaks for good when its last process ends. So these processes depend on nothing that ends
 //! with the driver: not its cgroup, its standard error or its configuration file.
 
+mod errors;
 mod policy;
 pub mod processes;
 pub mod records;
@@ -18,10 +19,11 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use velo_api::redact_url;
-use velo_context::exit::{NOT_FOUND, UNREACHABLE, USAGE};
+use velo_context::exit::FAILED;
 use velo_context::node::{Node, SOURCE_KEYS_VARIABLE};
 use velo_csi::{Code, Status, Volume, Volumes};
 
+use self::errors::{internal_error, status_of};
 pub use self::policy::Policy;
 use self::policy::Source;
 use self::processes::Launcher;
@@ -67,7 +69,7 @@ impl Mounts {
         &self,
         volume: &Volume,
         source: &Source,
-        id: Option<&str>,
+        record: &Record,
         lock: &LockedRecord,
     ) -> Result<String, Status> {
         let timeout = volume.timeout.clone().unwrap_or(format!("{}ms", self.policy.timeout.as_millis()));
@@ -76,7 +78,7 @@ impl Mounts {
         command.args(["--json", "mount", "--detached", "--complete", &format!("--timeout={timeout}")]);
         command.args(["--lazy", "--no-id"].into_iter().filter(|_| volume.lazy));
         command.args(volume.group.map(|group| format!("--group={group}")));
-        command.args(id.map(|id| match id.strip_prefix(LISTING) {
+        command.args(record.id.as_ref().map(|id| match id.strip_prefix(LISTING) {
             Some(listing) => format!("--listing={listing}"),
             None => format!("--id={id}"),
         }));
@@ -84,7 +86,9 @@ impl Mounts {
         if let Some(keys) = &source.keys {
             command.env(SOURCE_KEYS_VARIABLE, serde_json::to_string(keys).map_err(internal_error)?);
         }
-        command.args(["--", &source.content]).arg(&volume.target);
+        // With an id, the last part of the content only names a single file.
+        let file = record.file_name.as_ref().map(|name| format!("{}/{name}", source.content));
+        command.args(["--", file.as_ref().unwrap_or(&source.content)]).arg(&volume.target);
         command.stdin(lock.share().map_err(internal_error)?).stdout(Stdio::piped());
         let mut child = self.launcher.spawn(command).map_err(internal_error)?;
         self.mounting.lock().insert(volume.target.clone(), Pid::from_child(&child));
@@ -101,7 +105,7 @@ impl Mounts {
         }
         let reason = result["error"].as_str().unwrap_or("the mount process exited");
         let status = result["status"].as_u64().and_then(|status| u8::try_from(status).ok());
-        Err(Status::new(status.map_or(Code::Internal, code_of), reason))
+        Err(status_of(status.unwrap_or(FAILED), reason.to_owned()))
     }
 
     /// Mounts a volume, with the version of its `earlier` mount if it had one.
@@ -118,17 +122,19 @@ impl Mounts {
             ));
         };
         std::fs::create_dir_all(&volume.target).map_err(internal_error)?;
-        if let Some(id) = earlier.filter(|record| record.describes(volume)).and_then(|record| record.id) {
-            return self.mount(volume, source, Some(&id), &lock);
+        if let Some(record) = earlier.filter(|record| record.describes(volume) && record.id.is_some()) {
+            return self.mount(volume, source, &record, &lock);
         }
-        lock.write(&Record::new(volume, None)).map_err(internal_error)?;
+        let mut record = Record::new(volume);
+        lock.write(&record).map_err(internal_error)?;
         let waiting = Waiting { node: &self.node, api: self.api.as_deref(), pod: &volume.pod };
-        let mounted = waiting
-            .for_version(source)
-            .and_then(|id| waiting.during(source, || self.mount(volume, source, id.as_deref(), &lock)));
+        let mounted = waiting.during(source, || {
+            waiting.for_version(source, &mut record).and_then(|()| self.mount(volume, source, &record, &lock))
+        });
         // Kubelet does not unpublish a volume that it never got.
         let id = mounted.inspect_err(|_| _ = self.records.remove(&volume.target))?;
-        lock.write(&Record::new(volume, Some(id.clone()))).map_err(internal_error)?;
+        record.id = Some(id.clone());
+        lock.write(&record).map_err(internal_error)?;
         Ok(id)
     }
 }
@@ -183,18 +189,4 @@ impl Volumes for Mounts {
         }
         self.records.remove(target).map_err(internal_error)
     }
-}
-
-/// Translates the exit status of a command.
-fn code_of(status: u8) -> Code {
-    match status {
-        USAGE => Code::InvalidArgument,
-        NOT_FOUND => Code::NotFound,
-        UNREACHABLE => Code::Unavailable,
-        _ => Code::Internal,
-    }
-}
-
-fn internal_error(error: impl std::fmt::Display) -> Status {
-    Status::new(Code::Internal, format!("{error:#}"))
 }

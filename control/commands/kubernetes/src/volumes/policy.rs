@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use velo_api::{KeysError, SourceKeys, redact_url, routes};
+use velo_context::exit;
 use velo_context::node::Node;
 use velo_copy::get::import::is_url;
 use velo_csi::{AccessRule, Code, Pod, Status, Volume};
 
+use super::errors::status_of;
 use crate::resource::Key;
 use crate::rights::Rights;
 
@@ -76,7 +78,7 @@ impl Policy {
         }
         if volume.is_resource || self.allow.is_empty() || self.check_rules(volume).is_err() {
             let tokens = node.control().and_then(|control| control.send(routes::ListTokens::request()));
-            let tokens = tokens.map_err(|error| Status::new(Code::Unavailable, format!("{error:#}")))?;
+            let tokens = tokens.map_err(|error| status_of(exit::status(&error), format!("{error:#}")))?;
             let Pod { namespace, account, .. } = &volume.pod;
             Rights::find(&tokens, namespace, Some(account))
                 .and_then(|rights| rights.require_read(&source.content, source.keys.as_ref()))

@@ -23,16 +23,19 @@ pub struct Record {
     group: Option<u32>,
     /// The id of the content, or [`LISTING`] and the key of its files.
     pub id: Option<String>,
+    /// The name of the file, if a resource is a single one.
+    #[serde(default)]
+    pub file_name: Option<String>,
 }
 
 impl Record {
-    /// Creates the record of a volume.
-    pub fn new(volume: &Volume, id: Option<String>) -> Self {
+    /// Creates the record of a volume that has no version yet.
+    pub fn new(volume: &Volume) -> Self {
         Self {
             target: volume.target.clone(),
             content: hash(volume.content.as_bytes()),
             group: volume.group,
-            id,
+            ..Self::default()
         }
     }
 

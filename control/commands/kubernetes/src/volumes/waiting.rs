@@ -3,22 +3,25 @@
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, bail};
 use serde::Deserialize as _;
 use velo_api::{JobPhase, ReferenceQuery, redact_url, routes};
 use velo_context::exit;
 use velo_context::node::Node;
-use velo_copy::get::import::is_url;
+use velo_copy::get::naming::{is_url, source_file_name};
 use velo_csi::{Code, Pod, Status};
 use velo_pacing::Backoff;
 
+use super::errors::status_of;
 use super::policy::Source;
+use super::records::Record;
 use crate::api::{Api, if_found};
 use crate::events::{self, Severity};
-use crate::resource::{self, Key};
+use crate::resource::{self, Key, Spec};
 
 /// The pauses before the events of one call.
 const EVENT_PAUSES: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Time for which one call waits for a resource. Kubelet ends it after two minutes, and doubles its pause after each.
 const MAX_WAIT: Duration = Duration::from_secs(90);
 
@@ -30,29 +33,33 @@ pub(super) struct Waiting<'a> {
 }
 
 impl Waiting<'_> {
-    /// Resolves a source other than a URL. The mount's process would suggest the names of other teams.
-    pub(super) fn for_version(&self, source: &Source) -> Result<Option<String>, Status> {
-        if is_url(&source.content) {
-            return Ok(None);
-        }
+    /// Records the version of a source other than a URL. The mount's process would suggest the names of other teams.
+    pub(super) fn for_version(&self, source: &Source, record: &mut Record) -> Result<(), Status> {
         let started = Instant::now();
-        let resolve =
-            || self.node.control()?.send(routes::Resolve::request(&ReferenceQuery::new(&source.content)));
-        self.during(source, || {
-            loop {
-                let error = match resolve() {
-                    Ok(resolved) => return Ok(Some(resolved.id)),
-                    Err(error) => error,
-                };
-                match &source.resource {
-                    Some(_) if started.elapsed() < MAX_WAIT => std::thread::sleep(POLL_INTERVAL),
-                    Some(key) if exit::status(&error) == exit::NOT_FOUND => {
-                        return Err(Status::new(Code::Unavailable, self.state_of(key)));
-                    }
-                    _ => return Err(Status::new(super::code_of(exit::status(&error)), format!("{error:#}"))),
-                }
+        while !is_url(&source.content)
+            && let Err(status) = self.resolve(source, record)
+        {
+            if source.resource.is_none() || started.elapsed() >= MAX_WAIT {
+                return Err(status);
             }
-        })
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn resolve(&self, source: &Source, record: &mut Record) -> Result<(), Status> {
+        // The name may still be that of a deleted resource.
+        let spec = source.resource.as_ref().map(|key| self.resolved_spec(key)).transpose();
+        let spec = spec.map_err(|error| Status::new(Code::Unavailable, format!("{error:#}")))?;
+        let resolved = self.node.control().and_then(|control| {
+            control.send(routes::Resolve::request(&ReferenceQuery::new(&source.content)))
+        });
+        let id = resolved.map_err(|error| status_of(exit::status(&error), format!("{error:#}")))?.id;
+        record.file_name = spec
+            .filter(|_| id.starts_with("blob:"))
+            .and_then(|spec| source_file_name(&spec.source).map(str::to_owned));
+        record.id = Some(id);
+        Ok(())
     }
 
     /// Runs `work`, and creates events while it lasts.
@@ -64,10 +71,9 @@ impl Waiting<'_> {
             scope.spawn(move || {
                 let mut pauses = EVENT_PAUSES;
                 while end.recv_timeout(pauses.next_delay()) == Err(RecvTimeoutError::Timeout) {
-                    let message = source
-                        .resource
-                        .as_ref()
-                        .map_or_else(|| self.progress_of(&source.content), |key| self.state_of(key));
+                    let state = source.resource.as_ref().and_then(|key| self.resolved_spec(key).err());
+                    let message =
+                        state.map_or_else(|| self.progress_of(&source.content), |state| format!("{state:#}"));
                     if let Err(error) =
                         events::create(api, &pod, Severity::Normal, "WaitingForContent", &message)
                     {
@@ -82,20 +88,22 @@ impl Waiting<'_> {
         })
     }
 
-    fn state_of(&self, key: &Key) -> String {
+    /// Returns the declaration of a resource that has a version. The error is its state otherwise.
+    fn resolved_spec(&self, key: &Key) -> anyhow::Result<Spec> {
         let name = &key.name;
-        let status = match self.api.map(|api| if_found(api.get(&key.collection(), name))) {
-            Some(Ok(Some(object))) => resource::Status::deserialize(&object["status"]).unwrap_or_default(),
-            Some(Ok(None)) => {
-                return format!("the Content `{name}` does not exist in this namespace: create it");
+        let api = self.api.context("the driver has no service account")?;
+        let object = if_found(api.get(&key.collection(), name))
+            .with_context(|| {
+                format!("cannot read the Content `{name}`, which needs `contentResource` in the chart")
+            })?
+            .with_context(|| format!("the Content `{name}` does not exist in this namespace: create it"))?;
+        let status = resource::Status::deserialize(&object["status"]).unwrap_or_default();
+        match status.conditions.first() {
+            _ if status.version.is_some() => Ok(Spec::deserialize(&object["spec"])?),
+            Some(condition) => bail!("Content `{name}`: {}: {}", condition.reason, condition.message),
+            None => {
+                bail!("the Content `{name}` has no status yet: check that the pod of Velo's authority runs")
             }
-            Some(Err(_)) | None => resource::Status::default(),
-        };
-        match status.conditions.iter().find(|condition| condition.status != "True") {
-            Some(condition) => format!("Content `{name}`: {}: {}", condition.reason, condition.message),
-            None => format!(
-                "the version of the Content `{name}` has not reached this host: check that Velo's pods run"
-            ),
         }
     }
 
