@@ -159,7 +159,7 @@ fn read_arguments(arguments: Vec<OsString>) -> Result<(Cli, bool), clap::Error> 
     if std::env::var_os("VELO_INSTANCE").is_some_and(|number| number.is_empty()) {
         command = command.mut_arg("instance", |instance| instance.env(None::<&'static str>));
     }
-    let matches = command.try_get_matches_from_mut(arguments)?;
+    let matches = command.try_get_matches_from_mut(&arguments)?;
     for (name, flag) in [("config", "--config"), ("data_dir", "--data-dir")] {
         let is_empty = matches.get_one::<OsString>(name).is_some_and(|path| path.is_empty());
         if is_empty && matches.value_source(name) == Some(ValueSource::CommandLine) {
@@ -169,10 +169,24 @@ fn read_arguments(arguments: Vec<OsString>) -> Result<(Cli, bool), clap::Error> 
     }
     let is_given = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+    cli.global.set = all_settings(&arguments, cli.global.set);
     if let command::Command::Config(config) = &cli.command {
         cli.global.config = config.checked_file().map(OsString::from).or(cli.global.config);
     }
     Ok((cli, is_given("data_dir") || is_given("instance")))
+}
+
+/// Returns the values of `--set` up to `last`. If they stand before and after a subcommand, clap keeps only the latter.
+fn all_settings(arguments: &[OsString], last: Vec<String>) -> Vec<String> {
+    let pairs = arguments.windows(2).take_while(|pair| pair[1] != "--");
+    let mut all = Vec::from_iter(pairs.filter_map(|pair| {
+        let word = pair[1].to_str()?;
+        word.strip_prefix("--set=").or((pair[0] == "--set").then_some(word)).map(str::to_owned)
+    }));
+    // Later ones belong to a program that the command runs.
+    let Some(start) = all.windows(last.len().max(1)).rposition(|values| values == last) else { return last };
+    all.truncate(start + last.len());
+    all
 }
 
 /// Lets every path argument begin with `~` or `$HOME`.

@@ -159,3 +159,15 @@ fn completions_are_printed_for_every_shell() {
         assert!(String::from_utf8_lossy(&output.stdout).contains("cluster"), "{shell}");
     }
 }
+
+#[test]
+fn settings_before_and_after_the_command_both_apply() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for (key, value) in [("node.name", "a"), ("node.zone", "c")] {
+        let output = velo(
+            dir.path(),
+            &["--set", "node.name=a", "--set=node.zone=b", "config", "-q", key, "--set", "node.zone=c"],
+        );
+        assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), value, "{output:?}");
+    }
+}

@@ -153,3 +153,24 @@ fn concurrent_downs_stop_the_node_once() {
     let has_stopped = |stdout| serde_json::from_slice::<Value>(stdout).expect("JSON")["was_running"] == true;
     assert_eq!(results.iter().filter(|result| has_stopped(&result.stdout)).count(), 1);
 }
+
+#[test]
+fn a_check_warns_if_the_services_cannot_read_the_file() {
+    use std::os::unix::fs::{PermissionsExt as _, chown};
+
+    let data = tempfile::tempdir().expect("a directory");
+    if chown(data.path(), Some(7440), Some(7440)).is_err() {
+        return velo_tests::skip("config --check for another user: it needs root");
+    }
+    let file = tempfile::NamedTempFile::new_in("/tmp").expect("a file");
+    for (mode, warns) in [(0o600, true), (0o644, false)] {
+        fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("changed");
+        let mut check = std::process::Command::new(velo_tests::velo_executable());
+        let output = check
+            .args(["--data-dir", text(data.path()), "config", "--check", text(file.path())])
+            .output()
+            .expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("cannot read"), warns, "{output:?}");
+    }
+}

@@ -44,6 +44,31 @@ fn a_file_that_is_larger_than_the_store_arrives_and_is_served_to_peers() {
 }
 
 #[test]
+fn a_url_is_pinned_and_removed_like_a_name() {
+    let (bucket, settings) = Bucket::start(1, 2 << 20);
+    let cluster = Cluster::start_with(1, &settings);
+    let node = &cluster.nodes[0];
+    let status = |command| node.command(&[command, URL]).output().unwrap().status.code();
+    let first = node.json(&["pin", URL])["id"].clone();
+    node.ok(&["prune", "--all"]);
+    assert_eq!(node.json(&["unpin", URL])["id"], first);
+    bucket.replaced_at.store(0, SeqCst);
+    let second = node.json(&["pin", URL])["id"].clone();
+    assert_eq!(status("rm"), Some(2), "two versions");
+    for id in [&first, &second] {
+        node.ok(&["ref", "set", "weights", id.as_str().unwrap()]);
+    }
+    node.ok(&["rm", first.as_str().unwrap()]);
+    let log = node.ok(&["ref", "log", "weights"]);
+    let gone =
+        log.lines().filter(|line| line.contains("(gone)")).filter_map(|line| line.split_whitespace().next());
+    assert_eq!(Vec::from_iter(gone), ["1"], "{log}");
+    bucket.is_denied.store(true, SeqCst);
+    assert_eq!(node.json(&["rm", URL])["removed"][0]["id"], second);
+    assert_eq!(status("rm"), Some(3));
+}
+
+#[test]
 fn a_download_resumes_after_the_node_was_killed() {
     for flags in [&[][..], &["--keep-copy"]] {
         let (bucket, settings) = Bucket::start(2, 64 << 20);

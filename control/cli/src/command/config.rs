@@ -122,6 +122,7 @@ fn report_valid(node: &Node) -> anyhow::Result<()> {
         .flat_map(|entry| entry.paths().into_iter().map(move |path| (&entry.key, path)))
         .filter(|(_, path)| path.try_exists().is_ok_and(|exists| !exists))
         .map(|(key, path)| format!("`{key}`: {} does not exist on this host", path.display()))
+        .chain(crate::service::check_readable(node, &file))
         .collect();
     warnings.iter().for_each(|warning| node.output.warn(warning));
     let result = json!({ "ok": true, "file": file, "warnings": warnings });

@@ -1,12 +1,14 @@
 //! `velo pin` and `velo unpin`: whether content may be evicted here.
 
 use serde_json::json;
+use velo_api::{PathFilter, redact_url};
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{self, Limits};
 use velo_context::node::Node;
 use velo_context::progress::Progress;
-use velo_copy::get;
+use velo_copy::get::{self, import};
+use velo_copy::imported;
 use velo_copy::room;
 use velo_copy::vm;
 use velo_object::{ObjectId, ObjectKind};
@@ -15,8 +17,8 @@ use velo_socket::{Client, Owner, Priority};
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]
 pub struct Pin {
-    /// Content: an id, at least 8 digits of one, or a name
-    #[arg(value_name = "ID|NAME")]
+    /// Content: an id, at least 8 digits of one, a name, or a URL
+    #[arg(value_name = "ID|NAME|URL")]
     what: String,
 }
 
@@ -25,14 +27,15 @@ pub struct Pin {
 /// This undoes `velo pin`, or else the put. The content stays pinned while it has another owner.
 #[derive(Debug, clap::Args)]
 pub struct Unpin {
-    /// Content: an id, at least 8 digits of one, or a name
-    #[arg(value_name = "ID|NAME")]
+    /// Content: an id, at least 8 digits of one, a name, or a URL
+    #[arg(value_name = "ID|NAME|URL")]
     what: String,
 }
 
 impl Pin {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let id = node.resolve(&self.what)?;
+        let id =
+            if import::is_url(&self.what) { download(node, &self.what)? } else { node.resolve(&self.what)? };
         let mut velod = node.velod()?;
         let _hold = node.soft_hold(vec![id]);
         // A job for local content ends at once.
@@ -54,9 +57,21 @@ impl Pin {
         velod.pin(id, true)?;
         node.hand_over_writes()?;
         node.output.result(&json!({ "ok": true, "id": id.to_string(), "pinned": true }), || {
-            format!("{} stays on this node until `velo unpin`.", self.what)
+            format!("{} stays on this node until `velo unpin`.", redact_url(&self.what))
         })
     }
+}
+
+/// Brings the present version of a URL into the store.
+fn download(node: &Node, url: &str) -> anyhow::Result<ObjectId> {
+    let mut velod = node.velod()?;
+    let mut progress = Progress::begin(&node.output, "finding", 0);
+    let downloaded = import::import(node, url, &PathFilter::default(), &Interrupt::catch()?, &mut progress)?;
+    if let Some(file) = downloaded.left_out.first() {
+        anyhow::bail!("nothing was pinned, because {} cannot be read: {}", file.name, file.reason);
+    }
+    imported::record_url(&mut velod, downloaded.id, url)?;
+    Ok(downloaded.id)
 }
 
 /// Returns the size of the files that a pin must copy into the store.
@@ -74,7 +89,7 @@ fn bytes_in_place(velod: &mut Client, id: ObjectId) -> anyhow::Result<u64> {
 
 impl Unpin {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let (id, name) = node.resolve_with_name(&self.what)?;
+        let (id, name) = imported::resolve_local(node, &self.what, |stat| stat.pinned)?;
         let mut velod = node.velod()?;
         let mut kept_by = Vec::new();
         if let Some(root) = node.owners_of(&[id])?.pop() {
@@ -94,9 +109,13 @@ impl Unpin {
         }
         let result = json!({ "ok": true, "id": id.to_string(), "pinned": false, "kept_by": kept_by });
         node.output.result(&result, || match &kept_by[..] {
-            [] => format!("{} is cache now and can be evicted.", self.what),
+            [] => format!("{} is cache now and can be evicted.", redact_url(&self.what)),
             owners => {
-                format!("{} stays on this node for its other owners: {}.", self.what, owners.join(", "))
+                format!(
+                    "{} stays on this node for its other owners: {}.",
+                    redact_url(&self.what),
+                    owners.join(", ")
+                )
             }
         })
     }

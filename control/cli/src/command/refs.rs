@@ -26,6 +26,8 @@ pub enum Refs {
         prefix: Option<String>,
     },
     /// Show the versions of a name, and who made each
+    ///
+    /// Among the newest 20, the table marks those that no reachable node has.
     Log {
         /// Name
         name: String,
@@ -93,7 +95,9 @@ impl Refs {
                     view.history = history.versions;
                     view.history.retain(|past| past.version <= view.version);
                 }
-                node.output.result(&json!({ "ok": true, "ref": view }), || format_history(&view))
+                node.output.result(&json!({ "ok": true, "ref": view }), || {
+                    format_history(&view, &versions::find_gone(&control, &view.history))
+                })
             }
             Self::Set { name, content, expect } => {
                 let id = node.resolve(&content)?.to_string();
@@ -202,17 +206,20 @@ pub(super) fn format_refs(refs: &[RefView], prefix: &str) -> String {
     output::table(&["name", "id", "version", "changed (UTC)"], &[2], &rows)
 }
 
-fn format_history(view: &RefView) -> String {
+fn format_history(view: &RefView, gone: &[u64]) -> String {
     let row = |past: &velo_api::RefVersionView| {
         vec![
             past.version.to_string(),
             output::date(past.updated_ms),
-            output::id(&past.id),
+            output::id(&past.id) + if gone.contains(&past.version) { " (gone)" } else { "" },
             past.authors.join(", "),
         ]
     };
     let rows: Vec<Vec<String>> = view.history.iter().map(row).collect();
     let mut text = output::table(&["version", "changed (UTC)", "id", "by"], &[0], &rows);
+    if !gone.is_empty() {
+        text.push_str("A version is gone if it was removed, or if the nodes that have it are down.\n");
+    }
     text.push_str(&format!("Node {} made the last change.\n", node_label(&view.writer_name, &view.writer)));
     text.extend(view.conflicts.iter().map(|loser| format_loser(loser) + "\n"));
     if let Some(conflict) = view.lost_to_this.as_ref().filter(|_| view.conflicts.is_empty()) {

@@ -26,8 +26,8 @@ use crate::prompt;
 /// and is evicted when a node needs space.
 #[derive(Debug, clap::Args)]
 pub struct Rm {
-    /// Content: ids, at least 8 digits of them, or names
-    #[arg(value_name = "ID|NAME", required = true)]
+    /// Content: ids, at least 8 digits of them, names, or URLs that this node has read
+    #[arg(value_name = "ID|NAME|URL", required = true)]
     what: Vec<String>,
     /// Remove the content even if VM images stored as deltas depend on it, and do not ask
     #[arg(long)]
@@ -82,7 +82,7 @@ impl Rm {
         let local_node = velod.node().to_hex();
         let mut removed = Vec::new();
         for content in &self.what {
-            let (id, name) = node.resolve_with_name(content)?;
+            let (id, name) = velo_copy::imported::resolve_local(node, content, |_| true)?;
             let text = id.to_string();
             // These queries are informational, so their failure does not prevent the removal.
             let request = routes::FindHolders::request(&HoldersQuery::new([&text]));

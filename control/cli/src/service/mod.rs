@@ -53,6 +53,17 @@ fn run_as_service_user(node: &Node, arguments: &[&str], token: &str) -> anyhow::
     Ok(())
 }
 
+/// Returns a warning if root has checked a file that the owner of the data directory cannot read.
+pub fn check_readable(node: &Node, file: &Path) -> Option<String> {
+    let owner =
+        data_dir_metadata(node).ok().filter(|dir| dir.uid() != 0 && rustix::process::geteuid().is_root())?;
+    let status = Command::new("test").arg("-r").arg(file).uid(owner.uid()).gid(owner.gid()).status().ok()?;
+    (!status.success()).then(|| {
+        let [dir, file] = [node.data_dir(), file].map(Path::display);
+        format!("the owner of {dir} cannot read {file}, so the services would not start with it: let the group {} read it", owner.gid())
+    })
+}
+
 /// Creates a cluster, with this node as its authority.
 pub fn create_cluster(node: &Node) -> anyhow::Result<()> {
     run_as_service_user(node, &["cluster", "init"], "")

@@ -10,6 +10,9 @@ use velo_context::node::{Node, suggest_names};
 use velo_context::output;
 use velo_peers::retention::NamePattern;
 
+/// The number of versions whose copies `velo ref log` looks for. Each search asks other nodes.
+const CHECKED_VERSIONS: usize = 20;
+
 /// Point a name to one of its earlier versions, or restore a removed name
 #[derive(Debug, clap::Args)]
 pub struct Rollback {
@@ -55,6 +58,17 @@ pub(super) fn history(control: &Control, name: &str) -> anyhow::Result<HistoryVi
 /// Returns whether it is known that nobody can supply some content.
 pub(super) fn is_unavailable(control: &Control, id: &str) -> bool {
     control.send(routes::GetAvailability::request(id)).is_ok_and(|copies| !copies.available)
+}
+
+/// Returns the numbers of the newest versions that are unavailable.
+pub(super) fn find_gone(control: &Control, history: &[velo_api::RefVersionView]) -> Vec<u64> {
+    std::thread::scope(|scope| {
+        let newest = history.iter().take(CHECKED_VERSIONS);
+        let searches = Vec::from_iter(
+            newest.map(|past| scope.spawn(move || is_unavailable(control, &past.id).then_some(past.version))),
+        );
+        searches.into_iter().filter_map(|search| search.join().ok()?).collect()
+    })
 }
 
 impl Rollback {
