@@ -35,8 +35,6 @@ lint() {
     cargo clippy --quiet "${with[@]}" --all-targets -- -D warnings
 }
 
-documentation() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --quiet; }
-
 # They are a workspace of their own. Nothing is linked, so libFuzzer itself is not built.
 fuzz_targets() {
   CUSTOM_LIBFUZZER_PATH=/none/libfuzzer.a CARGO_TARGET_DIR=$target/fuzz \
