@@ -86,7 +86,7 @@ END
 # Runs a command that restarts the nodes. Fails if a label is not `ready` at any time.
 keeps_label() { # label, command…
   local watch
-  kubectl get nodes -L "$1" --no-headers --watch > labels &
+  setsid "$repository/tests/kubernetes/cluster" run kubectl get nodes -L "$1" --no-headers --watch > labels &
   watch=$!
   "${@:2}"
   kubectl -n velo rollout status --timeout 300s statefulset/velo-authority daemonset/velo
@@ -94,7 +94,7 @@ keeps_label() { # label, command…
   # A host's first pass sets this label again, together with the others.
   kubectl label nodes --all identity.velo/node-
   eventually prints 'No resources' kubectl get nodes -l '!identity.velo/node'
-  pkill -P $watch
+  kill -- -$watch
   grep -q . labels
   not grep -v ' ready$' labels
 }
