@@ -72,7 +72,12 @@ def test_keys_of_a_caller_replace_those_of_the_node(cloud: Cloud, node: Node, pr
     private_key = run(["openssl", "genrsa", "2048"], {}).stdout
 
     def get(secret: str, account: str) -> Delivery:
-        google = {"client_email": account, "private_key": private_key, "private_key_id": "1", "gcs_base_url": "http://127.0.0.1:9"}
+        google = {
+            "client_email": account,
+            "private_key": private_key,
+            "private_key_id": "1",
+            "gcs_base_url": "http://127.0.0.1:9",
+        }
         keys = {"s3": {"s3": {"id": ACCOUNT, "secret": secret}}, "az": {"azure": secret}, "gs": {"google": json.dumps(google)}}
         return deliver([*node.command, "get", cloud.url(prefix)], {"VELO_SOURCE_KEYS": json.dumps(keys[cloud.scheme])})
 
