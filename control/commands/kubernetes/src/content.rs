@@ -105,7 +105,8 @@ impl Task {
         let is_url = import::is_url(&self.spec.source);
         let mut backoff =
             Backoff::new(POLL_INTERVAL, if is_url { URL_INTERVAL } else { MAX_NAME_RETRY_DELAY });
-        let (mut failures, step) = (FailureLog::default(), format!("keep {}", redact_url(&self.spec.source)));
+        let mut failures = FailureLog::default();
+        let step = format!("keep {}", redact_url(&self.spec.source));
         // A node that has just joined must first learn the members, with whom it shares the download.
         let mut delay = if is_url { POLL_INTERVAL } else { Duration::ZERO };
         while self.sleep(delay) {
