@@ -26,6 +26,15 @@ manifests() {
   "$home/bin/python" deploy/check.py
 }
 
+workflows() {
+  local home=$tools/workflows
+  local PATH=$home/bin:$PATH
+  { type -P actionlint && type -P shellcheck; } > /dev/null ||
+    micromamba create --quiet --yes --prefix "$home" -c conda-forge actionlint=1.7.12 shellcheck=0.11.0 ||
+    { skip "actionlint or shellcheck is missing, and micromamba could not install them"; return 0; }
+  actionlint .github/workflows/*.yml && shellcheck deploy/package tests/release-files
+}
+
 lint() {
   local with
   read -ra with <<< "$(workspace)"
