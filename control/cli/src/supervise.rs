@@ -1,6 +1,8 @@
 //! Runs the two daemons as child processes, restarts them when they die, and stops them cleanly.
 
 use std::ffi::OsString;
+use std::io::Read as _;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -8,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
+use signal_hook::consts::{SIGCHLD, SIGINT, SIGTERM};
 use velo_api::ControlJson;
 use velo_config::run_file;
 use velo_context::exit::{FAILED, Failure, Reported};
@@ -24,6 +27,8 @@ const STABLE_UPTIME_FACTOR: u32 = 4;
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The longest sleep while both daemons run. A signal ends it.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Contents of `run/velod.json`, which velod writes when it is ready.
 #[derive(Debug, Clone, Deserialize)]
@@ -91,6 +96,10 @@ fn supervise(
     ready: &mut impl FnMut(&Ready) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut announced = false;
+    let (mut signals, handler) = UnixStream::pair()?;
+    for signal in [SIGCHLD, SIGINT, SIGTERM] {
+        signal_hook::low_level::pipe::register(signal, handler.try_clone()?)?;
+    }
     while !interrupt.is_set() {
         for daemon in daemons.iter_mut() {
             daemon.poll(node, interrupt)?;
@@ -102,7 +111,9 @@ fn supervise(
             ready(&Ready { velod, control })?;
             announced = true;
         }
-        std::thread::sleep(if announced { POLL_INTERVAL * 5 } else { POLL_INTERVAL });
+        let is_settled = announced && daemons.iter().all(|daemon| daemon.child.is_some() && daemon.was_ready);
+        signals.set_read_timeout(Some(if is_settled { IDLE_INTERVAL } else { POLL_INTERVAL }))?;
+        let _ = signals.read(&mut [0; 16]);
     }
     Ok(())
 }

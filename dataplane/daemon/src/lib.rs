@@ -4,9 +4,11 @@
 
 mod carrier;
 mod coding;
+mod devices;
 pub mod engine;
 mod error;
 mod fabrics;
+mod fatal;
 mod histogram;
 pub mod identity;
 mod join;

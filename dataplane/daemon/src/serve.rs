@@ -7,12 +7,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use velo_fabric::loading::Readiness;
+use velo_fabric::ring::Waker;
 use velo_fabric::{Bytes, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId, PIECE_BYTES};
 use velo_store::{Store, StoreError};
 use velo_swarm::{PieceRequest, Sending, Sends};
 
 use crate::coding::{self, Encoder, PieceKey};
+use crate::devices::Devices;
 use crate::metrics::{Metrics, add};
 use crate::piece_cache::PieceCache;
 use crate::uploads::UploadLimiter;
@@ -58,6 +61,7 @@ impl Drop for SendGuard {
 /// Peers' view of the store. It checks no permissions, because only authenticated members have a path.
 pub(crate) struct StoreServe {
     pub(crate) store: Store,
+    pub(crate) devices: Arc<Devices>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) uploads: Arc<UploadLimiter>,
     pub(crate) sends: Arc<SharedSends>,
@@ -66,6 +70,20 @@ pub(crate) struct StoreServe {
 }
 
 impl Serve for StoreServe {
+    fn prepare(&self, blob: &BlobId, read_kind: ReadKind, range: Range<u64>, waker: &Waker) -> Readiness {
+        match (read_kind != ReadKind::Outboard)
+            .then(|| self.store.serve(blob, velo_store::BlobPart::Blob, range))
+        {
+            Some(Ok(velo_store::ServedRange {
+                content: velo_store::ServedContent::File { file, offset_bytes },
+                len_bytes,
+                ..
+            })) => self.devices.load(file, offset_bytes..offset_bytes + len_bytes, waker),
+            // `serve` reports any error.
+            _ => Readiness::Ready,
+        }
+    }
+
     fn serve(
         &self,
         peer: NodeId,

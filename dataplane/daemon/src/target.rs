@@ -3,9 +3,12 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use velo_object::{BlobId, Expected, Outboard, Verified};
 use velo_store::{Draft, StageKind, Staging, Store, StoreError};
+use velo_swarm::DeviceId;
+
+use crate::devices::{STORE, device_of};
 
 /// Shared by the engine and all outstanding reads of one blob.
 #[derive(Debug)]
@@ -13,6 +16,10 @@ pub(crate) struct Target {
     blob: BlobId,
     hashes: Hashes,
     state: Mutex<StagingState>,
+    /// Held while staging starts. That can wait for a device, and the engine needs `state` meanwhile.
+    starting: Mutex<()>,
+    /// The device that a write may wait for. `None` for a file in memory.
+    pub(crate) disk: Option<DeviceId>,
 }
 
 /// The source of the hashes of the pieces.
@@ -33,6 +40,8 @@ enum StagingState {
         sink: Option<File>,
     },
     Staged(Arc<Staging>),
+    /// A thread is staging the sink.
+    StartingSink,
     /// The sink has been released to its owner.
     Released,
 }
@@ -40,7 +49,13 @@ enum StagingState {
 impl Target {
     /// A blob of at most one piece.
     pub(crate) fn single_piece(store: Store, blob: BlobId, kind: StageKind, sink: Option<File>) -> Self {
-        Self { blob, hashes: Hashes::Id, state: Mutex::new(StagingState::Pending { store, kind, sink }) }
+        Self {
+            blob,
+            hashes: Hashes::Id,
+            starting: Mutex::default(),
+            disk: Some(sink.as_ref().map_or(STORE, device_of)),
+            state: Mutex::new(StagingState::Pending { store, kind, sink }),
+        }
     }
 
     /// A blob of more than one piece, staged under this outboard.
@@ -48,6 +63,8 @@ impl Target {
         Self {
             blob: outboard.id(),
             hashes: Hashes::Outboard(outboard),
+            starting: Mutex::default(),
+            disk: staging.disk(),
             state: Mutex::new(StagingState::Staged(staging)),
         }
     }
@@ -55,7 +72,13 @@ impl Target {
     /// A draft. Its owner commits it and releases its sink.
     pub(crate) fn of_draft(draft: Arc<Draft>) -> Self {
         let state = Mutex::new(StagingState::Staged(draft.staging().clone()));
-        Self { blob: draft.staging().id(), hashes: Hashes::Draft(draft), state }
+        Self {
+            blob: draft.staging().id(),
+            starting: Mutex::default(),
+            disk: draft.staging().disk(),
+            hashes: Hashes::Draft(draft),
+            state,
+        }
     }
 
     pub(crate) fn draft(&self) -> Option<&Draft> {
@@ -82,7 +105,7 @@ impl Target {
     pub(crate) fn staging(&self) -> Option<Arc<Staging>> {
         match &*self.state.lock() {
             StagingState::Staged(staging) => Some(staging.clone()),
-            StagingState::Pending { .. } | StagingState::Released => None,
+            _ => None,
         }
     }
 
@@ -91,7 +114,7 @@ impl Target {
     pub(crate) fn release_sink(&self) {
         let mut state = self.state.lock();
         match &*state {
-            StagingState::Pending { sink: Some(_), .. } => {}
+            StagingState::Pending { sink: Some(_), .. } | StagingState::StartingSink => {}
             StagingState::Staged(staging) if staging.is_sink() && self.draft().is_none() => {
                 // Abandoning a sink deletes nothing, so it cannot fail.
                 let _ = staging.abandon();
@@ -107,14 +130,22 @@ impl Target {
     }
 
     fn begin_staging(&self, size_bytes: u64) -> Result<Arc<Staging>, StoreError> {
+        let _starting = self.starting.lock();
         let mut state = self.state.lock();
-        if let StagingState::Pending { store, kind, sink } = &mut *state {
-            let staging = store.stage(self.blob, size_bytes, None, sink.take(), *kind)?;
-            *state = StagingState::Staged(staging);
+        let (store, kind, sink) = match &mut *state {
+            StagingState::Pending { store, kind, sink } => (store.clone(), *kind, sink.take()),
+            StagingState::Staged(staging) => return Ok(staging.clone()),
+            StagingState::StartingSink | StagingState::Released => return Err(StoreError::Ended(self.blob)),
+        };
+        if sink.is_some() {
+            *state = StagingState::StartingSink;
         }
-        match &*state {
-            StagingState::Staged(staging) => Ok(staging.clone()),
-            StagingState::Pending { .. } | StagingState::Released => Err(StoreError::Ended(self.blob)),
+        let staging =
+            MutexGuard::unlocked(&mut state, || store.stage(self.blob, size_bytes, None, sink, kind))?;
+        if matches!(*state, StagingState::Released) {
+            return staging.abandon().and(Err(StoreError::Ended(self.blob)));
         }
+        *state = StagingState::Staged(staging.clone());
+        Ok(staging)
     }
 }

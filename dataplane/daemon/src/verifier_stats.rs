@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Busy time of one verifier in nanoseconds. It has a single writer and its own cache line.
+/// Busy time of one verifier in nanoseconds. It includes the writes that it leaves to devices, and has its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct BusyTime {
@@ -14,7 +14,7 @@ pub(crate) struct BusyTime {
 
 impl BusyTime {
     pub(crate) fn add(counter: &AtomicU64, spent: Duration) {
-        counter.store(counter.load(Relaxed) + spent.as_nanos() as u64, Relaxed);
+        counter.fetch_add(spent.as_nanos() as u64, Relaxed);
     }
 
     /// Appends the sums over all verifiers.

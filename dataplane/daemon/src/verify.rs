@@ -1,24 +1,24 @@
-//! A verifier: one thread that pops filled buffers, checks their hash and writes them into the store. It also
-//! prepares the destinations of reads in the memory tier.
+//! A verifier: one thread that pops filled buffers and checks their hash. It writes a piece to a file in memory itself,
+//! and leaves any other to the queue of its device. It also prepares the destinations of reads in the memory tier.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use crossbeam_queue::SegQueue;
 use velo_fabric::pool::Buffer;
-use velo_fabric::ring::{Consumer, Producer, Sleeper};
+use velo_fabric::ring::{Consumer, Producer, Sleeper, Waker};
 use velo_fabric::{PathId, Read, ReadKind};
 use velo_object::{PIECE_BYTES, Verified};
 use velo_socket::Error;
 use velo_store::StoreError;
 
 use crate::coding::Decoder;
+use crate::devices::{Devices, Work};
 use crate::error::store_error;
 use crate::landing::Preparation;
 use crate::target::Target;
 use crate::verifier_stats::BusyTime;
-
-const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 /// A command to a verifier.
 #[derive(Debug)]
@@ -88,6 +88,36 @@ pub(crate) enum Report {
     Prepared(Box<UnpostedRead>),
 }
 
+impl Report {
+    /// Whether the engine may sleep until more have come.
+    fn can_wait(&self) -> bool {
+        match self {
+            Self::Verdict(Verdict::Good { bytes, .. }) => u64::from(*bytes) == PIECE_BYTES,
+            Self::Verdict(_) => false,
+            Self::Prepared(_) => true,
+        }
+    }
+}
+
+/// The verdicts from the threads of all devices. Those come and go, so they have no rings.
+#[derive(Debug)]
+pub(crate) struct Written {
+    pub(crate) reports: SegQueue<Report>,
+    engine: Waker,
+}
+
+impl Written {
+    pub(crate) fn new(engine: Waker) -> Arc<Self> {
+        Arc::new(Self { reports: SegQueue::new(), engine })
+    }
+
+    pub(crate) fn send(&self, report: Report) {
+        let can_wait = report.can_wait();
+        self.reports.push(report);
+        if can_wait { self.engine.wake_coalesced() } else { self.engine.wake() }
+    }
+}
+
 /// The number of pieces that one verifier has queued or in progress. It has its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
@@ -116,6 +146,8 @@ pub(crate) struct Verifier {
     pub(crate) sleeper: Sleeper,
     pub(crate) busy: Arc<BusyTime>,
     pub(crate) backlog: Arc<Backlog>,
+    pub(crate) devices: Arc<Devices>,
+    pub(crate) written: Arc<Written>,
 }
 
 impl Verifier {
@@ -128,14 +160,15 @@ impl Verifier {
                 if let Some(check) = self.inputs[index].pop() {
                     did_work = true;
                     let is_piece = matches!(check, Check::Piece(_));
-                    let Some(report) = run_check(check, &mut decoder, &self.busy) else { return };
+                    if matches!(check, Check::Stop) {
+                        return;
+                    }
+                    let report = self.run_check(check, &mut decoder);
                     self.backlog.0.fetch_sub(usize::from(is_piece), Relaxed);
-                    let is_bulk = match &report {
-                        Report::Verdict(Verdict::Good { bytes, .. }) => u64::from(*bytes) == PIECE_BYTES,
-                        Report::Verdict(_) => false,
-                        Report::Prepared(_) => true,
-                    };
-                    self.verdicts.send(report, is_bulk);
+                    if let Some(report) = report {
+                        let can_wait = report.can_wait();
+                        self.verdicts.send(report, can_wait);
+                    }
                 }
             }
             if did_work {
@@ -146,38 +179,49 @@ impl Verifier {
             }
             let has_work = || self.inputs.iter().any(|input| !input.is_empty());
             // Keep running after an error, or the producers would wait forever.
-            if let Err(error) = self.sleeper.sleep_unless(has_work, &[], Some(MAX_SLEEP)) {
+            if let Err(error) = self.sleeper.sleep_unless(has_work, &[], None) {
                 note(format!("a verifier cannot wait ({error}): polling every millisecond instead"));
             }
         }
     }
-}
 
-fn run_check(check: Check, decoder: &mut Decoder, busy: &BusyTime) -> Option<Report> {
-    let started = Instant::now();
-    let (tag, target, verified) = match check {
-        Check::Piece(ReceivedPiece { tag, target, index, mut buffer, len, piece_len, read_kind }) => {
-            let len = decoder.decode(read_kind, &mut buffer, len, piece_len);
-            let verified = Verified::check(buffer, len, target.expected(index)).ok();
-            (tag, target, verified)
-        }
-        Check::Hole { tag, target, index, len } => {
-            let verified = Verified::check_hole(len as usize, target.expected(index)).ok();
-            (tag, target, verified)
-        }
-        Check::Prepare(mut unposted, preparation) => {
-            preparation.redirect(&mut unposted.read.buffer);
+    /// Returns `None` if a device will report instead.
+    fn run_check(&self, check: Check, decoder: &mut Decoder) -> Option<Report> {
+        let busy = self.busy.clone();
+        let started = Instant::now();
+        let (tag, target, verified) = match check {
+            Check::Piece(ReceivedPiece { tag, target, index, mut buffer, len, piece_len, read_kind }) => {
+                let len = decoder.decode(read_kind, &mut buffer, len, piece_len);
+                let verified = Verified::check(buffer, len, target.expected(index)).ok();
+                (tag, target, verified)
+            }
+            Check::Hole { tag, target, index, len } => {
+                let verified = Verified::check_hole(len as usize, target.expected(index)).ok();
+                (tag, target, verified)
+            }
+            Check::Prepare(mut unposted, preparation) => {
+                preparation.redirect(&mut unposted.read.buffer);
+                BusyTime::add(&busy.writing, started.elapsed());
+                return Some(Report::Prepared(unposted));
+            }
+            Check::Stop => return None,
+        };
+        BusyTime::add(&busy.hashing, started.elapsed());
+        let Some(verified) = verified else { return Some(Report::Verdict(Verdict::Bad { tag })) };
+        let disk = target.disk;
+        let write = move || {
+            let started = Instant::now();
+            let verdict = store_piece(tag, target, &verified);
+            // The engine may need the buffer as soon as it has the verdict.
+            drop(verified);
             BusyTime::add(&busy.writing, started.elapsed());
-            return Some(Report::Prepared(unposted));
-        }
-        Check::Stop => return None,
-    };
-    let hashed = Instant::now();
-    BusyTime::add(&busy.hashing, hashed - started);
-    let Some(verified) = verified else { return Some(Report::Verdict(Verdict::Bad { tag })) };
-    let verdict = store_piece(tag, target, &verified);
-    BusyTime::add(&busy.writing, hashed.elapsed());
-    Some(Report::Verdict(verdict))
+            Report::Verdict(verdict)
+        };
+        let Some(disk) = disk else { return Some(write()) };
+        let written = self.written.clone();
+        self.devices.run(disk, Work::Write, move || written.send(write()));
+        None
+    }
 }
 
 pub(crate) fn store_piece(tag: u64, target: Arc<Target>, verified: &Verified<impl AsRef<[u8]>>) -> Verdict {

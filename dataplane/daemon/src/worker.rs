@@ -26,8 +26,9 @@ const COMMAND_BATCH: usize = 64;
 const PUBLISH_ITERATIONS: u32 = 64;
 /// Interval for publishing the health of paths.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest sleep, so that counters are published and a stop is seen.
+/// The longest sleep after recent work, so that counters are published, and the longest one otherwise.
 const MAX_SLEEP: Duration = Duration::from_millis(500);
+const IDLE_SLEEP: Duration = Duration::from_secs(5);
 /// Time that an idle worker spins before sleeping, if it has its own core. Waking a sleeping worker costs the
 /// sender several microseconds in a virtual machine.
 const SPIN_DURATION: Duration = Duration::from_micros(200);
@@ -166,7 +167,7 @@ impl Worker {
                 continue;
             }
             // Keep running after an error, because the engine would still send reads.
-            if let Err(error) = self.sleep(now) {
+            if let Err(error) = self.sleep(now, now.duration_since(since).clamp(MAX_SLEEP, IDLE_SLEEP)) {
                 note(format!(
                     "worker {} cannot wait for its descriptors ({error}): it polls every millisecond",
                     self.index
@@ -189,16 +190,16 @@ impl Worker {
         true
     }
 
-    fn sleep(&mut self, now: Instant) -> io::Result<()> {
+    fn sleep(&mut self, now: Instant, limit: Duration) -> io::Result<()> {
         if !self.fabric.arm(now) {
             return Ok(());
         }
-        let timeout = self.fabric.next_deadline().map_or(MAX_SLEEP, |at| at.saturating_duration_since(now));
+        let timeout = self.fabric.next_deadline().map_or(limit, |at| at.saturating_duration_since(now));
         let descriptor = self.fabric.descriptor();
         self.sleeper.sleep_unless(
             || !self.commands.is_empty() || self.commands.is_abandoned(),
             descriptor.as_slice(),
-            Some(timeout.min(MAX_SLEEP)),
+            Some(timeout.min(limit)),
         )
     }
 

@@ -15,7 +15,9 @@ use velo_files::mapped::MappedRange;
 use velo_object::{BlobId, NodeId};
 
 use crate::counters::counters;
+use crate::loading::Readiness;
 use crate::pool::Buffer;
+use crate::ring::Waker;
 
 /// Identifies a path. The caller that adds the path chooses an id that is unique within the fabric.
 pub type PathId = u64;
@@ -273,6 +275,11 @@ impl From<Refusal> for ReadError {
 
 /// Provides the content that peers request. Called on worker threads, so it must not block for long.
 pub trait Serve: Send + Sync {
+    /// Starts to bring a range into memory, if it is on a device. It does not wait for that device.
+    fn prepare(&self, _blob: &BlobId, _read_kind: ReadKind, _range: Range<u64>, _waker: &Waker) -> Readiness {
+        Readiness::Ready
+    }
+
     /// Returns the verified bytes of the non-empty `range`, or a prefix of it if the data ends earlier.
     ///
     /// # Errors

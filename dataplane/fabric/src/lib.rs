@@ -15,6 +15,7 @@ mod counters;
 mod fabric;
 mod int_map;
 pub mod landing;
+pub mod loading;
 pub mod packet;
 mod plugin;
 pub mod pool;

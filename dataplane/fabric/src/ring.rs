@@ -157,7 +157,8 @@ pub struct Waker {
 }
 
 impl Waker {
-    fn wake_coalesced(&self) {
+    /// Like [`Self::wake`], for work that counts towards the batch of [`Sleeper::coalesce`].
+    pub fn wake_coalesced(&self) {
         // Pairs with the fence in `sleep_unless`: a sleeper that misses the work has published its `skips`.
         fence(Ordering::SeqCst);
         let skips = &self.shared.skips;

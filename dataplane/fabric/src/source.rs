@@ -403,8 +403,9 @@ fn run_io_thread(
     let mut logged = false;
     loop {
         while let Some(Job { request, buffer }) = jobs.pop() {
-            let response =
-                LoadResponse { id: request.id, result: load(serve, &request, Some(buffer), sendable) };
+            let result = wait_for_device(serve, &request, sleeper)
+                .and_then(|()| load(serve, &request, Some(buffer), sendable));
+            let response = LoadResponse { id: request.id, result };
             // The ring has space, because the worker limits unfinished jobs to its capacity.
             if responses.push(response).is_err() {
                 return;
@@ -422,6 +423,19 @@ fn run_io_thread(
         }
         serve.record_idle(idle_since.elapsed());
     }
+}
+
+/// Waits a limited time, so that a device that has stopped does not hold up the content of the others.
+fn wait_for_device(serve: &dyn Serve, request: &LoadRequest, sleeper: &Sleeper) -> Result<(), Refusal> {
+    let range = request.offset_bytes..request.offset_bytes.saturating_add(request.len.into());
+    let readiness = serve.prepare(&request.blob, request.read_kind, range, &sleeper.waker());
+    let started = Instant::now();
+    while let Some(patience) = readiness.patience() {
+        let remaining = patience.checked_sub(started.elapsed()).ok_or(Refusal::Busy)?;
+        // A failed sleep has paused too.
+        let _ = sleeper.sleep_unless(|| readiness.patience().is_none(), &[], Some(remaining));
+    }
+    Ok(())
 }
 
 fn load(

@@ -29,7 +29,7 @@ pub enum DirectIo {
     Never,
     /// Until the file is read, or the disk turns out to be slow.
     WhileFaster,
-    /// While the page cache would limit the transfer and the disk is much faster, until the file is read.
+    /// While the page cache would limit the transfer and the disk is much faster, until a local program reads the file.
     WhenCacheLimits,
     /// Wherever the file system permits it.
     Always,
@@ -54,6 +54,7 @@ pub(crate) type Write = fn(&File, &[u8], u64) -> io::Result<()>;
 pub(crate) struct DirectWriter {
     file: File,
     disabled: AtomicBool,
+    mode: DirectIo,
     /// Only for [`DirectIo::WhileFaster`].
     monitor: Option<Mutex<RateMonitor>>,
     /// Only for [`DirectIo::WhenCacheLimits`].
@@ -66,10 +67,19 @@ impl DirectWriter {
     /// Returns `None` if the file must use the page cache.
     pub(crate) fn open(file: &File, size_bytes: u64, mode: DirectIo) -> Option<Self> {
         let file = (size_bytes >= mode.min_bytes()?).then(|| reopen(file))??;
+        Some(Self::new(file, mode))
+    }
+
+    pub(crate) fn new(file: File, mode: DirectIo) -> Self {
         let monitor = (mode == DirectIo::WhileFaster).then(Mutex::default);
         let trial = (mode == DirectIo::WhenCacheLimits).then(Mutex::default);
         let needs_extents = fs_type(&file) == Some(EXT);
-        Some(Self { file, disabled: AtomicBool::new(false), monitor, trial, needs_extents })
+        Self { file, disabled: AtomicBool::new(false), mode, monitor, trial, needs_extents }
+    }
+
+    /// Returns the descriptor and its mode, unless direct writes have ended.
+    pub(crate) fn file(&self) -> Option<(&File, DirectIo)> {
+        (!self.disabled.load(Relaxed)).then_some((&self.file, self.mode))
     }
 
     /// Returns whether aligned writes are direct now.

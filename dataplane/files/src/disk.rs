@@ -1,7 +1,10 @@
 //! Detection of shared file systems, and hints for I/O errors.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
+
+use rustix::fs::{AtFlags, StatxFlags, makedev, statx};
 
 /// File systems that several hosts may use at once, or a host and its guests: NFS, SMB (two), Ceph, 9P, FUSE,
 /// GFS2, OCFS2 and Lustre (statfs(2)).
@@ -37,4 +40,10 @@ pub fn remedy(error: &io::Error) -> &'static str {
         Some(libc::EIO) => ": see `dmesg`; if a network file system has lost its server, mount it again",
         _ => "",
     }
+}
+
+/// Returns the device of a file, without a request to its file server. It is 0 if that fails.
+pub fn device_of(file: &File) -> u64 {
+    let stat = statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty());
+    stat.map_or(0, |stat| makedev(stat.stx_dev_major, stat.stx_dev_minor))
 }

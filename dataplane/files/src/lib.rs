@@ -25,7 +25,10 @@ mod link;
 #[allow(unsafe_code)]
 pub mod mapped;
 #[allow(unsafe_code)]
+mod mapping;
+#[allow(unsafe_code)]
 pub mod memory;
+pub mod page_cache;
 mod page_index;
 #[allow(unsafe_code)]
 mod peer_groups;
@@ -36,6 +39,7 @@ mod reflink;
 #[allow(unsafe_code)]
 pub mod stamp;
 pub mod tensors;
+pub mod tmpfs;
 mod version;
 mod write;
 mod write_trial;
@@ -46,7 +50,7 @@ pub use direct::DirectIo;
 pub use encode::{EncodedDelta, EncodedPiece, Encoding, NewVersion, changed_pieces, encode};
 pub use error::FileError;
 pub use link::link_open_file;
-pub use peer_groups::peer_groups;
+pub use peer_groups::{peer_groups, peer_process};
 pub use pieces::PieceWriter;
 pub use version::{MAX_CHAIN_LENGTH, Version};
 pub use writeback::begin_writeback;

@@ -10,7 +10,6 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::ptr::{self, NonNull};
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
@@ -19,11 +18,12 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl};
 use rustix::io::Errno;
-use rustix::mm::{self, Advice, MapFlags, ProtFlags};
+use rustix::mm::{self, Advice};
 use velo_object::{PIECE_BYTES, PieceSet, Pieces};
 
 use crate::extents::punch;
-use crate::memory::{COLLAPSE, HUGE_PAGE_BYTES, MAX_HUGE_PAGE_FAILURES, has_huge_pages};
+use crate::mapping::Mapping;
+use crate::memory::{HUGE_PAGE_BYTES, MAX_HUGE_PAGE_FAILURES, has_huge_pages};
 
 const MISSING: u8 = 0;
 const CLAIMED: u8 = 1;
@@ -35,10 +35,7 @@ const PAGE: usize = HUGE_PAGE_BYTES as usize;
 pub struct MappedFile {
     file: File,
     pieces: Pieces,
-    /// Aligned to a huge page.
-    start: NonNull<u8>,
-    /// The address range that contains the mapping.
-    reserved: (*mut core::ffi::c_void, usize),
+    mapping: Mapping,
     is_writable: bool,
     states: Box<[AtomicU8]>,
     pages: Box<[Page]>,
@@ -54,11 +51,6 @@ struct Page {
     is_ready: AtomicBool,
     allocating: Mutex<()>,
 }
-
-// SAFETY: the mapping is plain memory, and the states of the pieces control all access to it.
-unsafe impl Send for MappedFile {}
-// SAFETY: as above.
-unsafe impl Sync for MappedFile {}
 
 /// The outcome of [`MappedFile::store`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,35 +72,18 @@ impl MappedFile {
     /// The I/O error of the mapping.
     pub fn new(file: File, sealed: &PieceSet) -> io::Result<Arc<Self>> {
         let pieces = Pieces::new(file.metadata()?.len());
-        let len = usize::try_from(pieces.size_bytes()).map_err(|_| io::ErrorKind::OutOfMemory)?;
         let is_writable = fcntl_getfl(&file)? & OFlags::RWMODE == OFlags::RDWR;
-        let access = if is_writable { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
-        let reserved_bytes = len.next_multiple_of(PAGE) + PAGE;
-        let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
-        // SAFETY: a new mapping at an address of the kernel's choice touches no existing memory.
-        let reserved =
-            unsafe { mm::mmap_anonymous(ptr::null_mut(), reserved_bytes, ProtFlags::empty(), flags)? };
-        let start = reserved.map_addr(|address| address.next_multiple_of(PAGE));
         let state = |index| AtomicU8::new(if sealed.contains(index) { SEALED } else { MISSING });
         let mapped = Self {
+            mapping: Mapping::new(&file, pieces.size_bytes(), is_writable)?,
             file,
             pieces,
-            start: NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?,
-            reserved: (reserved, reserved_bytes),
             is_writable,
             states: (0..pieces.count()).map(state).collect(),
-            pages: (0..len.div_ceil(PAGE)).map(|_| Page::default()).collect(),
+            pages: (0..pieces.size_bytes().div_ceil(HUGE_PAGE_BYTES)).map(|_| Page::default()).collect(),
             failures: AtomicU32::new(if has_huge_pages() { 0 } else { MAX_HUGE_PAGE_FAILURES }),
             has_leak: AtomicBool::new(false),
         };
-        // SAFETY: `MAP_FIXED` replaces only a part of the reserved range. The advice changes no content.
-        unsafe {
-            mm::mmap(start, len, access, MapFlags::SHARED | MapFlags::FIXED, &mapped.file, 0)?;
-            // This suffices on a file system with `huge=advise`.
-            let _ = mm::madvise(start, len, Advice::LinuxHugepage);
-            // Weights would make a core dump huge.
-            let _ = mm::madvise(start, len, Advice::LinuxDontDump);
-        }
         Ok(Arc::new(mapped))
     }
 
@@ -124,7 +99,7 @@ impl MappedFile {
 
     /// Returns the address of a byte, for a device.
     pub fn address_of(&self, offset_bytes: u64) -> *mut u8 {
-        self.start.as_ptr().wrapping_add(offset_bytes as usize)
+        self.mapping.address_of(offset_bytes)
     }
 
     /// Claims a missing piece. Returns `None` if it is claimed or sealed.
@@ -209,8 +184,7 @@ impl MappedFile {
         if len == PAGE && self.failures.load(Relaxed) < MAX_HUGE_PAGE_FAILURES {
             // The kernel does not collapse an empty range.
             self.populate(offset, 1)?;
-            // SAFETY: the range lies in the mapping, and the advice changes no content.
-            if unsafe { libc::madvise(self.address_of(offset as u64).cast(), PAGE, COLLAPSE) } == 0 {
+            if self.mapping.collapse(offset as u64) {
                 self.failures.store(0, Relaxed);
             } else {
                 self.failures.fetch_add(1, Relaxed);
@@ -230,13 +204,6 @@ impl MappedFile {
             Err(Errno::FAULT) => Err(Errno::NOSPC.into()),
             result => Ok(result?),
         }
-    }
-}
-
-impl Drop for MappedFile {
-    fn drop(&mut self) {
-        // SAFETY: `new` has mapped this range, and every view of it holds a reference to `self`.
-        let _ = unsafe { mm::munmap(self.reserved.0, self.reserved.1) };
     }
 }
 

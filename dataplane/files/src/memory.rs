@@ -1,41 +1,14 @@
 //! Allocator tuning and huge pages.
 
-use std::fs::File;
-use std::os::fd::AsRawFd as _;
-
 /// The huge page size on x86-64, and on Arm with 4 KiB pages.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 /// Maximum number of consecutive failed huge page requests. Linux before 6.1 refuses all, and fragmented
 /// memory makes them slow.
 pub(crate) const MAX_HUGE_PAGE_FAILURES: u32 = 4;
-/// `MADV_COLLAPSE`, which `libc` does not have for all systems.
-pub(crate) const COLLAPSE: libc::c_int = 25;
 
 /// Whether the kernel's transparent huge pages have that size. With 64 KiB pages they have 512 MiB.
 pub(crate) fn has_huge_pages() -> bool {
     rustix::param::page_size() == 4096
-}
-
-/// Collapses the aligned range at this offset of a tmpfs file into one huge page. Returns false if the kernel
-/// refuses.
-pub(crate) fn make_huge_page(file: &File, offset_bytes: u64) -> bool {
-    const PAGE: usize = HUGE_PAGE_BYTES as usize;
-    let Ok(offset) = libc::off_t::try_from(offset_bytes) else { return false };
-    // SAFETY: the reservation is two huge pages long, so it contains an aligned one. `MAP_FIXED` replaces
-    // only that range. The memory is never accessed, and is unmapped before returning.
-    unsafe {
-        let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        let reserved = libc::mmap(std::ptr::null_mut(), 2 * PAGE, libc::PROT_NONE, anonymous, -1, 0);
-        if reserved == libc::MAP_FAILED {
-            return false;
-        }
-        let page = reserved.map_addr(|address| address.next_multiple_of(PAGE));
-        let shared = libc::MAP_SHARED | libc::MAP_FIXED;
-        let collapsed = libc::mmap(page, PAGE, libc::PROT_READ, shared, file.as_raw_fd(), offset) == page
-            && libc::madvise(page, PAGE, COLLAPSE) == 0;
-        libc::munmap(reserved, 2 * PAGE);
-        collapsed
-    }
 }
 
 /// Limits the free memory that the allocator keeps. Call it before other threads start.

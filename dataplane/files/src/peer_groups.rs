@@ -1,4 +1,4 @@
-//! The supplementary groups of the peer of a Unix socket.
+//! The process and the supplementary groups of the peer of a Unix socket.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -22,4 +22,21 @@ pub fn peer_groups(stream: &UnixStream) -> io::Result<Vec<u32>> {
     }
     groups.truncate(bytes as usize / size_of::<u32>());
     Ok(groups)
+}
+
+/// Returns the process at the other end of a Unix socket, unless it is outside this namespace of processes.
+pub fn peer_process(socket: &impl std::os::fd::AsRawFd) -> Option<u32> {
+    let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
+    let mut len = size_of_val(&peer) as libc::socklen_t;
+    // SAFETY: the kernel writes at most `len` bytes to `peer`.
+    unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEERCRED,
+            (&raw mut peer).cast(),
+            &raw mut len,
+        )
+    };
+    u32::try_from(peer.pid).ok().filter(|pid| *pid > 0)
 }

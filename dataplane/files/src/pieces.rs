@@ -1,9 +1,5 @@
 //! Writes the pieces of a new file, from any thread and in any order.
-//!
-//! Unless it is mounted with `huge=`, tmpfs allocates each 4 KiB page separately, which takes three times as
-//! long as copying the data. So on tmpfs, the first piece of each pair requests one huge page for both.
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -11,14 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use rustix::fs::{OFlags, fcntl_getfl};
 use velo_object::PIECE_BYTES;
 
 use crate::direct::{DirectIo, DirectWriter, Write};
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
-use crate::memory::{HUGE_PAGE_BYTES, MAX_HUGE_PAGE_FAILURES, has_huge_pages, make_huge_page};
 use crate::preallocate::Preallocation;
-use crate::stamp::is_on_tmpfs;
+use crate::tmpfs::TmpfsPages;
 
 /// Writes into one file that has its final size.
 #[derive(Debug)]
@@ -27,38 +21,21 @@ pub struct PieceWriter {
     /// The same file, opened for direct I/O.
     direct: Option<DirectWriter>,
     /// Buffered writes hold this exclusively: the kernel serialises them anyway, but wastes a core by
-    /// spinning. Direct writes share it. They must not overlap a buffered write, whose huge page can cover
-    /// their range.
-    state: RwLock<State>,
+    /// spinning. Direct writes share it.
+    extents: RwLock<Preallocation>,
+    pages: Option<TmpfsPages>,
     written_bytes: AtomicU64,
     exclusive_ns: AtomicU64,
-}
-
-#[derive(Debug)]
-struct State {
-    /// Number of huge page requests that may still fail.
-    attempts_left: u32,
-    /// For each pair with one piece written, by offset: whether it has a huge page.
-    half_written: HashMap<u64, bool>,
-    extents: Preallocation,
 }
 
 impl PieceWriter {
     /// Creates a writer that uses the page cache.
     pub fn new(file: &File, size_bytes: u64) -> Self {
-        // Huge pages are requested through `mmap`, which needs a readable descriptor.
-        let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
-        let supports_huge_pages =
-            size_bytes >= HUGE_PAGE_BYTES && has_huge_pages() && is_on_tmpfs(file) && is_readable();
-        let attempts_left = if supports_huge_pages { MAX_HUGE_PAGE_FAILURES } else { 0 };
         Self {
             size_bytes,
             direct: None,
-            state: RwLock::new(State {
-                attempts_left,
-                half_written: HashMap::new(),
-                extents: Preallocation::default(),
-            }),
+            extents: RwLock::default(),
+            pages: TmpfsPages::of(file, size_bytes),
             written_bytes: AtomicU64::new(0),
             exclusive_ns: AtomicU64::new(0),
         }
@@ -67,6 +44,36 @@ impl PieceWriter {
     /// A writer that may bypass the page cache.
     pub fn with_direct_io(file: &File, size_bytes: u64, mode: DirectIo) -> Self {
         Self { direct: DirectWriter::open(file, size_bytes, mode), ..Self::new(file, size_bytes) }
+    }
+
+    /// A writer for a second process, which has received [`Self::direct_file`]. ext4 and XFS keep its buffered writes
+    /// apart from the direct ones of the first.
+    pub fn with_direct_file(file: &File, size_bytes: u64, direct: File, mode: DirectIo) -> Self {
+        Self { direct: Some(DirectWriter::new(direct, mode)), ..Self::new(file, size_bytes) }
+    }
+
+    /// Returns the descriptor for direct writes and their mode, if there may be any.
+    pub fn direct_file(&self) -> Option<(&File, DirectIo)> {
+        self.direct.as_ref()?.file()
+    }
+
+    /// Records that all pieces will be written, so that space may be allocated far ahead of them.
+    pub fn expect_all(&self, file: &File) {
+        if self.direct.as_ref().is_some_and(|direct| direct.needs_extents) {
+            self.extents.write().expect_all(file, self.size_bytes);
+        }
+    }
+
+    /// Records that a peer reads the file. Direct writes go on if the page cache could not take them fast enough.
+    pub fn note_peer(&self) {
+        if self.direct_file().is_some_and(|(_, mode)| mode == DirectIo::WhileFaster) {
+            self.use_page_cache();
+        }
+    }
+
+    /// Whether the file is on tmpfs and had no holes. [`Self::write`] then replaces any data too.
+    pub fn has_all_pages(&self) -> bool {
+        self.pages.as_ref().is_some_and(|pages| pages.is_allocated)
     }
 
     /// From now on all writes go through the page cache.
@@ -82,19 +89,21 @@ impl PieceWriter {
     /// Calls `write` with the descriptor for direct I/O. False if the bytes must go through the page cache.
     fn write_directly(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
         let Some(direct) = self.direct.as_ref().filter(|direct| direct.is_active()) else { return Ok(false) };
-        let (state, started) = (self.state.read(), Instant::now());
+        let extents = self.extents.read();
+        let started = Instant::now();
         let is_written = direct.write(bytes, offset_bytes, write)?;
         if is_written {
-            let is_serial = direct.needs_extents && !state.extents.covers(offset_bytes);
+            let is_serial = direct.needs_extents && !extents.covers(offset_bytes);
             self.record(bytes.len(), if is_serial { started.elapsed() } else { Duration::ZERO });
         }
         Ok(is_written)
     }
 
     /// Runs `work`, which writes `len` bytes, while no other write runs.
-    fn exclusively<T>(&self, len: usize, work: impl FnOnce(&mut State) -> T) -> T {
-        let (mut state, started) = (self.state.write(), Instant::now());
-        let result = work(&mut state);
+    fn exclusively<T>(&self, len: usize, work: impl FnOnce(&mut Preallocation) -> T) -> T {
+        let mut extents = self.extents.write();
+        let started = Instant::now();
+        let result = work(&mut extents);
         self.record(len, started.elapsed());
         result
     }
@@ -116,7 +125,11 @@ impl PieceWriter {
     /// # Errors
     /// The I/O error of the write.
     pub fn overwrite(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
-        if self.write_directly(bytes, offset_bytes, File::write_all_at)? {
+        let is_copied = self
+            .pages
+            .as_ref()
+            .is_some_and(|pages| pages.is_allocated && pages.mapping.write(bytes, offset_bytes));
+        if is_copied || self.write_directly(bytes, offset_bytes, File::write_all_at)? {
             return Ok(());
         }
         self.exclusively(bytes.len(), |_| file.write_all_at(bytes, offset_bytes))
@@ -128,54 +141,41 @@ impl PieceWriter {
     /// The I/O error of the write.
     pub fn write(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
         self.prepare_extents(file, bytes, offset_bytes)?;
-        if self.write_directly(bytes, offset_bytes, write_sparse)? {
+        if self.write_to_memory(file, bytes, offset_bytes)?
+            || self.write_directly(bytes, offset_bytes, write_sparse)?
+        {
             return Ok(());
         }
-        self.exclusively(bytes.len(), |pages| self.write_buffered(pages, file, bytes, offset_bytes))
+        self.exclusively(bytes.len(), |_| write_sparse(file, bytes, offset_bytes))
     }
 
     /// Allocates extents ahead of dense data, and frees those that turn out to hold zeros.
     fn prepare_extents(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
         let Some(direct) = self.direct.as_ref().filter(|direct| direct.needs_extents) else { return Ok(()) };
         if zero_blocks(bytes).next().is_some() {
-            if !self.state.read().extents.is_stopped() {
-                self.state.write().extents.stop();
+            if !self.extents.read().is_stopped() {
+                self.extents.write().stop();
             }
-            if self.state.read().extents.covers(offset_bytes) {
+            if self.extents.read().covers(offset_bytes) {
                 self.exclusively(0, |_| punch_zeros(file, bytes, offset_bytes))?;
             }
         } else if direct.is_active()
-            && self.state.read().extents.is_due(offset_bytes, self.written_bytes.load(Relaxed))
+            && self.extents.read().is_due(offset_bytes, self.written_bytes.load(Relaxed))
         {
-            self.exclusively(0, |state| state.extents.allocate(file, offset_bytes, self.size_bytes));
+            self.exclusively(0, |extents| extents.allocate(file, offset_bytes, self.size_bytes));
         }
         Ok(())
     }
 
-    fn write_buffered(
-        &self,
-        pages: &mut State,
-        file: &File,
-        bytes: &[u8],
-        offset_bytes: u64,
-    ) -> io::Result<()> {
-        let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
-        match pages.half_written.remove(&page) {
-            Some(true) => punch_zeros(file, bytes, offset_bytes)?,
-            None if pages.attempts_left > 0 && page + HUGE_PAGE_BYTES <= self.size_bytes => {
-                let mut is_huge = false;
-                if zero_blocks(bytes).next().is_none() {
-                    // The kernel does not collapse an empty range.
-                    file.write_all_at(&bytes[..1], offset_bytes)?;
-                    is_huge = make_huge_page(file, page);
-                    pages.attempts_left =
-                        if is_huge { MAX_HUGE_PAGE_FAILURES } else { pages.attempts_left - 1 };
-                }
-                pages.half_written.insert(page, is_huge);
-            }
-            Some(false) | None => {}
+    /// Copies a dense piece into a file on tmpfs. False if it still needs an ordinary write.
+    fn write_to_memory(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<bool> {
+        let Some(pages) = &self.pages else { return Ok(false) };
+        let dense = zero_blocks(bytes).next().is_none().then_some(bytes);
+        match pages.prepare(file, offset_bytes, dense)? {
+            true if dense.is_some() => Ok(pages.mapping.write(bytes, offset_bytes)),
+            true => punch_zeros(file, bytes, offset_bytes).map(|()| false),
+            false => Ok(false),
         }
-        write_sparse(file, bytes, offset_bytes)
     }
 
     /// Records that a piece is all zeros, and frees its extent or its half of a huge page.
@@ -183,18 +183,15 @@ impl PieceWriter {
     /// # Errors
     /// The I/O error of punching the hole.
     pub fn write_hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
-        let mut pages = self.state.write();
-        pages.extents.stop();
-        if pages.extents.covers(offset_bytes) {
-            return punch(file, offset_bytes, PIECE_BYTES);
+        let has_pages =
+            self.pages.as_ref().map_or(Ok(false), |pages| pages.prepare(file, offset_bytes, None))?;
+        let mut extents = self.extents.write();
+        extents.stop();
+        if has_pages || extents.covers(offset_bytes) {
+            punch(file, offset_bytes, PIECE_BYTES)
+        } else {
+            Ok(())
         }
-        let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
-        match pages.half_written.remove(&page) {
-            Some(true) => return punch(file, offset_bytes, PIECE_BYTES),
-            None if pages.attempts_left > 0 => _ = pages.half_written.insert(page, false),
-            Some(false) | None => {}
-        }
-        Ok(())
     }
 }
 
@@ -250,6 +247,22 @@ mod tests {
             assert!(
                 rounds_up || file.metadata().expect("a file").blocks() * 512 <= data_bytes + PIECE_BYTES / 4
             );
+        }
+    }
+
+    #[test]
+    fn allocated_pages_are_filled_and_a_shortened_file_raises_no_signal() {
+        let file = tempfile::tempfile_in("/dev/shm").expect("a file");
+        crate::tmpfs::allocate_pages(&file, 5 * PIECE_BYTES, 2).expect("free memory");
+        assert!(crate::tmpfs::has_all_pages(&file));
+        let writer = PieceWriter::new(&file, 5 * PIECE_BYTES);
+        let piece = vec![7; PIECE_BYTES as usize];
+        for index in [1, 4] {
+            writer.overwrite(&file, &piece, index * PIECE_BYTES).expect("free memory");
+            let mut actual = vec![0; piece.len()];
+            file.read_exact_at(&mut actual, index * PIECE_BYTES).expect("readable");
+            assert!(actual == piece && crate::tmpfs::looks_unwritten(&file, index - 1));
+            file.set_len(0).expect("truncated");
         }
     }
 

@@ -14,15 +14,27 @@ const MIN_WRITTEN_BYTES: u64 = 4 << 20;
 /// nearly full disk gets none.
 const MAX_LEAD_BYTES: u64 = 2 * WINDOW_BYTES;
 const MIN_FREE_BYTES: u64 = 8 << 30;
+/// A file that will be complete needs no such limit if it takes at most 1/n of the free space. The pieces of a swarm
+/// arrive all over it.
+const AMPLE_SHARE: u64 = 4;
+
+fn free_bytes(file: &File) -> u64 {
+    fstatvfs(file).map_or(0, |disk| disk.f_bavail * disk.f_frsize)
+}
 
 /// The allocated windows of one file.
 #[derive(Debug, Default)]
 pub(crate) struct Preallocation {
     windows: HashSet<u64>,
     stopped: bool,
+    is_unlimited: bool,
 }
 
 impl Preallocation {
+    pub(crate) fn expect_all(&mut self, file: &File, size_bytes: u64) {
+        self.is_unlimited = free_bytes(file) / AMPLE_SHARE >= size_bytes;
+    }
+
     pub(crate) fn covers(&self, offset_bytes: u64) -> bool {
         self.windows.contains(&(offset_bytes / WINDOW_BYTES))
     }
@@ -32,12 +44,13 @@ impl Preallocation {
         !self.stopped
             && !self.covers(offset_bytes)
             && written_bytes >= MIN_WRITTEN_BYTES
-            && self.windows.len() as u64 * WINDOW_BYTES <= written_bytes + MAX_LEAD_BYTES
+            && (self.is_unlimited
+                || self.windows.len() as u64 * WINDOW_BYTES <= written_bytes + MAX_LEAD_BYTES)
     }
 
     /// Allocates the window of an offset. A failure only costs speed.
     pub(crate) fn allocate(&mut self, file: &File, offset_bytes: u64, size_bytes: u64) {
-        self.stopped |= !fstatvfs(file).is_ok_and(|disk| disk.f_bavail * disk.f_frsize >= MIN_FREE_BYTES);
+        self.stopped |= free_bytes(file) < MIN_FREE_BYTES;
         // A failed call may have allocated a part, so its window is recorded too.
         if !self.stopped && self.windows.insert(offset_bytes / WINDOW_BYTES) {
             let start = offset_bytes - offset_bytes % WINDOW_BYTES;

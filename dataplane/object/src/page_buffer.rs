@@ -15,7 +15,7 @@ const PAGE_BYTES: usize = 4096;
 /// buffer[9_999] = 1;
 /// assert_eq!((buffer.len(), buffer.as_ptr() as usize % 4096), (10_000, 0));
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PageBuffer {
     bytes: Vec<u8>,
     begin: usize,

@@ -35,6 +35,8 @@ pub enum DraftRequest {
     Commit(u64),
     /// Deletes the pieces. `Response::Done`.
     Discard,
+    /// `Response::DirectFile`, or `Response::Done` if all writes go through the page cache.
+    DirectFile,
 }
 
 /// The changes since the last update.

@@ -35,14 +35,22 @@ use crate::{StageKind, StoreError};
 /// Number of pieces copied between two checks of the deadline and of the reference.
 const BATCH_PIECES: usize = 32;
 
+/// The files that are copied in the background at a time. The kernel serialises the writes to each.
+const MAX_RUNNING: usize = 8;
+
+/// The background copies. Each running one has a thread, which then takes a queued one.
+#[derive(Debug, Default)]
+struct Copies {
+    running: Vec<BlobId>,
+    queued: VecDeque<BlobId>,
+}
+
 /// The running copies.
 #[derive(Debug)]
 pub(crate) struct Copier {
-    /// Serialises synchronous copies, because several callers may need the same blob.
-    copy_lock: Mutex<()>,
-    /// Queue of background copies. The copy thread processes the front entry and exits when the queue is
-    /// empty.
-    copies: Mutex<VecDeque<BlobId>>,
+    /// Serialise the synchronous copies of a blob, because several callers may need it. Its id chooses one.
+    copy_locks: [Mutex<()>; 32],
+    copies: Mutex<Copies>,
     references: Arc<References>,
     hasher: Arc<Hasher>,
     catalog: Arc<Catalog>,
@@ -70,7 +78,7 @@ impl Copier {
         write_behind: &Arc<WriteBehind>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            copy_lock: Mutex::default(),
+            copy_locks: Default::default(),
             copies: Mutex::default(),
             references: references.clone(),
             hasher: hasher.clone(),
@@ -120,7 +128,8 @@ impl Copier {
 
     /// Copies the blob of this reference into the store. Returns false if no location has it.
     pub fn copy_reference(&self, reference: &Reference) -> Result<bool, StoreError> {
-        let (id, guard) = (&reference.id, self.copy_lock.lock());
+        let id = &reference.id;
+        let guard = self.copy_locks[usize::from(id.as_bytes()[0]) % self.copy_locks.len()].lock();
         // Finish any partial copy instead of replacing it, because readers may have it open.
         match self.copy_range(id, 0..u64::MAX, None) {
             // The copy below may still succeed: it reserves no space for holes.
@@ -171,28 +180,31 @@ impl Copier {
         };
         staging.use_page_cache();
         let mut copies = self.copies.lock();
-        if !is_whole || copies.contains(&id) {
+        if !is_whole || copies.running.contains(&id) || copies.queued.contains(&id) {
             return Ok(Some(staging));
         }
         tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
-        if copies.is_empty() {
+        if copies.running.len() < MAX_RUNNING {
             let copier = self.clone();
             let thread = std::thread::Builder::new().name("velo-copy".into());
-            thread.spawn(move || copier.complete_copies()).at("a thread")?;
+            thread.spawn(move || copier.complete_copies(id)).at("a thread")?;
+            copies.running.push(id);
+        } else {
+            copies.queued.push_back(id);
         }
-        copies.push_back(id);
         Ok(Some(staging))
     }
 
-    fn complete_copies(&self) {
-        let mut next = self.copies.lock().front().copied();
+    fn complete_copies(&self, first: BlobId) {
+        let mut next = Some(first);
         while let Some(id) = next {
             if let Err(error) = self.copy_range(&id, 0..u64::MAX, None) {
                 tracing::warn!(blob = %id, %error, "cannot complete the copy of a file outside the store");
             }
             let mut copies = self.copies.lock();
-            copies.pop_front();
-            next = copies.front().copied();
+            copies.running.retain(|running| *running != id);
+            next = copies.queued.pop_front();
+            copies.running.extend(next);
         }
     }
 

@@ -130,8 +130,13 @@ impl Exporter {
         } else {
             None
         };
-        sink.set_len(0).and_then(|()| sink.set_len(size_bytes)).at(destination)?;
+        // The writer overwrites or frees every page that the caller has allocated.
+        sink.set_len(size_bytes).at(destination)?;
         let writer = PieceWriter::new(sink, size_bytes);
+        if !writer.has_all_pages() {
+            sink.set_len(0).and_then(|()| sink.set_len(size_bytes)).at(destination)?;
+        }
+
         let copy = |buffer: &mut [u8], index: u64| -> Result<(), StoreError> {
             let range = pieces.range(index);
             if !on_progress(range.end - range.start) {

@@ -177,7 +177,7 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
     let unavailable = StoreError::RangeUnavailable { blob: *id, start: range.start, end: range.end };
     match staging.reader() {
         Some(file) if staging.covers(range.clone()) => {
-            staging.note_reader();
+            staging.note_peer();
             let mapped = staging.mapped().and_then(|mapped| mapped.range(range.clone()));
             let content =
                 mapped.map_or(ServedContent::File { file, offset_bytes: range.start }, ServedContent::Mapped);

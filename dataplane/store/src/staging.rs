@@ -13,8 +13,10 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
-use velo_files::extents::punch;
+use velo_files::extents::{data_ranges, punch};
 use velo_files::mapped::MappedFile;
+use velo_files::stamp::is_on_tmpfs;
+use velo_files::tmpfs::{has_all_pages, looks_unwritten};
 use velo_files::{DirectIo, PieceWriter, begin_writeback};
 use velo_object::{BlobId, Outboard, PieceSet, Pieces, Verified};
 
@@ -62,6 +64,8 @@ pub struct Staging {
     outboard: Option<Outboard>,
     /// `None` if the blob was already stored.
     file: Option<File>,
+    /// See [`Self::disk`].
+    disk: Option<u64>,
     /// `None` for a write-only sink.
     reader: Option<Arc<File>>,
     /// `None` for a sink.
@@ -120,10 +124,15 @@ impl Staging {
     ) -> Arc<Self> {
         let committed = init.file.is_none();
         let flushed = shared.volumes.durability == Durability::Fsync;
-        // A pack is read again when it is committed.
-        let direct_io = if init.kind == StageKind::Blob { direct_io } else { DirectIo::Never };
+        let direct_io = match (init.kind, direct_io) {
+            // A pack is read again when it is committed, and a draft for its digest.
+            (StageKind::Pack, _) | (StageKind::Draft, DirectIo::WhileFaster) => DirectIo::Never,
+            _ => direct_io,
+        };
+        let on_disk = init.file.as_ref().filter(|file| !is_on_tmpfs(file));
         Arc::new(Self {
             id: init.id,
+            disk: on_disk.map(velo_files::disk::device_of),
             pieces: Pieces::new(init.size_bytes),
             kind: init.kind,
             outboard: init.outboard,
@@ -179,6 +188,11 @@ impl Staging {
     /// Whether the destination is a caller's file instead of the store.
     pub fn is_sink(&self) -> bool {
         self.map.is_none() && self.file.is_some()
+    }
+
+    /// The device that a write may wait for. `None` for a file in memory.
+    pub fn disk(&self) -> Option<u64> {
+        self.disk
     }
 
     /// Whether the disk caused the last error and another volume may work. The caller must then abandon the
@@ -240,6 +254,32 @@ impl Staging {
     /// Records that the partial file has a reader.
     pub(crate) fn note_reader(&self) {
         self.writer.iter().for_each(PieceWriter::note_reader);
+    }
+
+    /// Records that a peer reads the partial file.
+    pub(crate) fn note_peer(&self) {
+        self.writer.iter().for_each(PieceWriter::note_peer);
+    }
+
+    /// Records that all pieces are wanted.
+    pub(crate) fn expect_all(&self) {
+        self.writer.iter().zip(&self.file).for_each(|(writer, file)| writer.expect_all(file));
+    }
+
+    pub(crate) fn direct_file(&self) -> Option<(&File, DirectIo)> {
+        self.writer.as_ref()?.direct_file()
+    }
+
+    /// Returns the pieces in which an earlier run may have left data.
+    pub(crate) fn pieces_with_data(file: &File, pieces: Pieces) -> std::io::Result<PieceSet> {
+        let is_allocated = has_all_pages(file);
+        let mut found = PieceSet::new(pieces.count());
+        let indexes =
+            data_ranges(file, pieces.size_bytes())?.into_iter().flat_map(|range| pieces.covering(range));
+        indexes
+            .filter(|index| !(is_allocated && looks_unwritten(file, *index)))
+            .for_each(|index| _ = found.insert(index));
+        Ok(found)
     }
 
     pub(crate) fn reader(&self) -> Option<Arc<File>> {

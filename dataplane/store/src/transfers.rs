@@ -13,7 +13,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use velo_files::DirectIo;
-use velo_files::extents::data_ranges;
 use velo_files::mapped::MappedFile;
 use velo_object::{BlobId, Outboard, PIECE_BYTES, PieceSet, Pieces};
 
@@ -157,6 +156,9 @@ impl Transfers {
             }
         };
         let staging = self.new_staging(init);
+        if is_whole || staging.is_sink() {
+            staging.expect_all();
+        }
         if !is_whole {
             staging.record_use();
         }
@@ -373,10 +375,7 @@ impl Transfers {
         let dirty = existing_bytes > 0;
         sink.set_len(size_bytes).at(name)?;
         if dirty && readable && kind != StageKind::Draft {
-            let mut claimed = PieceSet::new(count);
-            for range in data_ranges(&sink, size_bytes).at(name)? {
-                Pieces::new(size_bytes).covering(range).for_each(|index| _ = claimed.insert(index));
-            }
+            let claimed = Staging::pieces_with_data(&sink, Pieces::new(size_bytes)).at(name)?;
             have = self.hasher.valid_pieces(
                 id,
                 &sink,

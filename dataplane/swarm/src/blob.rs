@@ -6,6 +6,7 @@ use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
 
 use crate::bits::Bits;
 use crate::corruption::CorruptionLog;
+use crate::devices::DeviceId;
 use crate::neighbours::Gateways;
 use crate::rendezvous;
 use crate::source::SourceSlot;
@@ -129,6 +130,7 @@ pub(crate) struct Blob {
     /// Lower goes first: 8 bits of inverted priority, 24 bits of group number, and 32 random bits.
     pub(crate) sort_key: u64,
     pub(crate) gateways: Gateways,
+    pub(crate) device: DeviceId,
     pub(crate) phase: Phase,
     pub(crate) size: Option<u64>,
     pub(crate) size_proven: bool,
@@ -167,6 +169,7 @@ impl Blob {
             key: rendezvous::blob_key(&id),
             sort_key,
             gateways: Gateways::ALL,
+            device: 0,
             phase: Phase::Unsized,
             size: None,
             size_proven: false,
@@ -280,6 +283,16 @@ impl Blob {
 
     pub(crate) fn has_pullers(&self) -> bool {
         self.holders.iter().any(|holder| holder.is_puller)
+    }
+
+    /// Returns the first unrequested piece at or after `from` that a holder has, except holes.
+    pub(crate) fn next_available(&self, holder: &Holder, from: u64) -> Option<u64> {
+        let available = match &holder.map {
+            HaveMap::Empty => return None,
+            HaveMap::Full => &self.unrequested,
+            HaveMap::Partial(bits) => bits,
+        };
+        available.next_common(&self.unrequested, self.holes.as_deref(), from)
     }
 
     /// Makes a piece unavailable to the picker.

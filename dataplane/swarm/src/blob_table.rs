@@ -72,12 +72,15 @@ impl BlobTable {
     }
 
     /// Returns the blob with the fewest reads among `count` ready blobs of a source, which start at `first`
-    /// and have its priority.
+    /// and have its priority and device.
     pub(crate) fn least_busy(&self, source: &Source, first: BlobSlot, count: usize) -> BlobSlot {
         let Some(blob) = self.get(first).filter(|blob| count > 1 && blob.in_flight > 0) else { return first };
         let ready =
             source.ready.range((blob.sort_key, first)..=(blob.sort_key | u64::MAX >> 8, BlobSlot::MAX));
-        let slots = ready.take(count).map(|(_, slot)| *slot);
+        let slots = ready
+            .take(count)
+            .map(|(_, slot)| *slot)
+            .filter(|slot| self.get(*slot).is_some_and(|other| other.device == blob.device));
         slots.min_by_key(|slot| self.get(*slot).map(|blob| blob.in_flight)).unwrap_or(first)
     }
 

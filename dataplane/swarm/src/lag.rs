@@ -29,15 +29,17 @@ impl LagDetector {
         self.lagging
     }
 
-    /// Classifies this node and all sources. Returns whether any result changed.
-    pub(crate) fn update(&mut self, sources: &mut SourceTable) -> bool {
+    /// Classifies this node and all sources. Returns whether any result changed. Under overload the counts only
+    /// show which nodes have had a processor, so none lags.
+    pub(crate) fn update(&mut self, is_overloaded: bool, sources: &mut SourceTable) -> bool {
         let is_puller = |source: &Source| source.is_in_zone() && source.active && !source.is_seed;
         let pullers = sources.iter().filter(|source| is_puller(source));
         let mut counts: Vec<u64> =
             pullers.map(|source| source.recent_pieces).chain([self.recent_pieces]).collect();
         let middle = (counts.len() - 1) / 2;
         let median = *counts.select_nth_unstable(middle).1;
-        if median < MIN_MEDIAN {
+        // The counts of a large neighbourhood arrive later, because its nodes hear of pieces in turns.
+        if median < (counts.len() as u64).clamp(MIN_MEDIAN, DECAY_AT / 2) {
             return false;
         }
         let mut changed = false;
@@ -46,7 +48,7 @@ impl LagDetector {
             .iter_mut()
             .map(|source| (is_puller(source), &mut source.lagging, &mut source.recent_pieces));
         for (is_puller, lagging, count) in others.chain([local_entry]) {
-            let lags = is_puller && *count * LAG_RATIO < median * (1 + u64::from(*lagging));
+            let lags = is_puller && !is_overloaded && *count * LAG_RATIO < median * (1 + u64::from(*lagging));
             changed |= std::mem::replace(lagging, lags) != lags;
             *count >>= u64::from(median >= DECAY_AT);
         }

@@ -19,13 +19,15 @@
 //!   them carries one copy. Reads from a [limited zone](Planner::limit_zone) need credit.
 //! - Seeds get reads first, but only enough to keep their uplinks busy. Among other sources, the shortest
 //!   expected wait wins.
-//! - Outstanding bytes are bounded in total and per source. They queue at every uplink, so more of them would
+//! - Outstanding bytes are bounded for each device and source. They queue at every uplink, so more of them would
 //!   slow down short transfers.
 //! - If a seed is idle, this node takes over pieces assigned to slower pullers, unless quick ones keep it busy.
 //!   A puller far slower than the zone's median is assigned none.
 //! - Each source serves higher priorities first, and pieces that a reader is blocked on before everything
 //!   else.
 //! - A fast transfer reads several blobs at a time, because the kernel serialises the writes to one file.
+//! - A fast transfer reads runs of pieces. Neighbours hear of new pieces in turns; see [`Announcements`].
+//! - A node that [waits for a processor](Planner::set_overloaded) blames its low rate on that, not on its neighbours.
 //! - A source defers reads that it cannot serve soon, or that repeat a piece; see [`Sends`].
 //! - End game: when nothing else is left, an unusually late piece is also requested from the fastest other
 //!   source.
@@ -51,11 +53,13 @@
 #![forbid(unsafe_code)]
 
 mod action;
+mod announcements;
 mod bits;
 mod blob;
 mod blob_table;
 mod corruption;
 mod credit;
+mod devices;
 mod lag;
 mod neighbours;
 mod picker;
@@ -63,6 +67,7 @@ mod planner;
 mod rate_limit;
 mod rendezvous;
 mod requests;
+mod runs;
 mod sends;
 mod source;
 mod source_table;
@@ -74,6 +79,8 @@ pub use action::{
     Accusation, Action, Arrival, Blame, BlobSpec, Counters, DropReason, Failure, Have, Known, Limits,
     Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
+pub use announcements::{ANNOUNCE_INTERVAL_US, Announcements, NewPiece, Pace};
+pub use devices::DeviceId;
 pub use neighbours::{Candidate, Gateways, neighbours};
 pub use planner::Planner;
 pub use rate_limit::Rates;

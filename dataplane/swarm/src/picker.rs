@@ -167,12 +167,8 @@ impl Picker {
 
     /// Picks the rarest of a sample of the source's pieces.
     fn pick_rarest(&self, blob: &mut Blob, source: SourceSlot) -> Option<u64> {
-        let available = match &blob.holder(source)?.map {
-            HaveMap::Empty => return None,
-            HaveMap::Full => &blob.unrequested,
-            HaveMap::Partial(bits) => bits,
-        };
-        let next = |from| available.next_common(&blob.unrequested, blob.holes.as_deref(), from);
+        let holder = blob.holder(source)?;
+        let next = |from| blob.next_available(holder, from);
         let mut sample = [0; RARITY_SAMPLE];
         let mut sample_len = 0;
         let mut from = blob.cursor;

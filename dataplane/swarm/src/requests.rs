@@ -6,6 +6,7 @@ use velo_object::NodeId;
 
 use crate::action::Tag;
 use crate::blob::BlobSlot;
+use crate::devices::DeviceId;
 use crate::source::SourceSlot;
 
 /// Number of cancelled tags that are remembered, to count their late arrivals as duplicates.
@@ -35,6 +36,9 @@ pub(crate) struct Request {
     /// Bytes to transfer; 0 for a hole.
     pub(crate) bytes: u64,
     pub(crate) started_us: u64,
+    pub(crate) device: DeviceId,
+    /// Whether the source is a puller in this zone.
+    pub(crate) is_from_neighbour: bool,
     /// Whether the data has arrived and is being verified.
     pub(crate) arrived: bool,
 }
@@ -57,7 +61,7 @@ pub(crate) struct Requests {
     last_tag: Tag,
     cancelled: VecDeque<Tag>,
     hole_checks: u32,
-    bytes: u64,
+    from_neighbours: u32,
 }
 
 impl Requests {
@@ -65,9 +69,9 @@ impl Requests {
         self.by_tag.is_empty()
     }
 
-    /// Returns the bytes requested but not yet verified.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    /// Returns whether a piece is on its way from a puller in this zone.
+    pub(crate) fn any_from_neighbours(&self) -> bool {
+        self.from_neighbours > 0
     }
 
     pub(crate) fn hole_checks(&self) -> u32 {
@@ -96,7 +100,7 @@ impl Requests {
         self.by_tag.insert(self.last_tag, request);
         self.by_piece.entry((request.slot, request.index)).or_default().push(self.last_tag);
         self.hole_checks += u32::from(request.kind == RequestKind::Hole);
-        self.bytes += request.bytes;
+        self.from_neighbours += u32::from(request.is_from_neighbour);
         self.last_tag
     }
 
@@ -110,7 +114,7 @@ impl Requests {
             }
         }
         self.hole_checks -= u32::from(request.kind == RequestKind::Hole);
-        self.bytes -= request.bytes;
+        self.from_neighbours -= u32::from(request.is_from_neighbour);
         Some(request)
     }
 

@@ -24,6 +24,7 @@ const DECAY_FACTOR: u64 = 2;
 const BACKOFF: Backoff = Backoff::from_micros(100_000, 12_800_000);
 /// Delay after a source responds "busy".
 const BUSY_BACKOFF: Backoff = Backoff::from_micros(20_000, 320_000);
+const MAX_BUSY_US: u64 = 1_000_000;
 
 /// Index into the table of sources.
 pub(crate) type SourceSlot = u32;
@@ -132,15 +133,17 @@ impl Source {
         (self.is_seed || !self.is_in_zone()) && self.bytes_in_flight < target_bytes
     }
 
-    /// Returns the slot of the first ready blob whose priority is not rate limited.
-    pub(crate) fn first_ready(&self, limiter: &RateLimiter) -> Option<u32> {
+    /// Returns the slot of the first ready blob whose priority is not rate limited, and whose device `has_room`.
+    pub(crate) fn first_ready(&self, limiter: &RateLimiter, has_room: impl Fn(u32) -> bool) -> Option<u32> {
         let mut next = self.ready.first();
         while let Some(&(sort_key, slot)) = next {
-            if limiter.allows(sort_key) {
-                return Some(slot);
-            }
-            // Skip to the next priority.
-            next = self.ready.range((sort_key | u64::MAX >> 8, u32::MAX)..).next();
+            let from = match limiter.allows(sort_key) {
+                true if has_room(slot) => return Some(slot),
+                true => (sort_key, slot + 1),
+                // Skip to the next priority.
+                false => (sort_key | u64::MAX >> 8, u32::MAX),
+            };
+            next = self.ready.range(from..).next();
         }
         None
     }
@@ -180,10 +183,12 @@ impl Source {
         now < self.busy_until_us || self.awaits_credit
     }
 
-    /// Handles a "busy" response. Responses to concurrent reads count once.
-    pub(crate) fn mark_busy(&mut self, now: u64) {
+    /// Handles a "busy" response. Responses to concurrent reads count once. A puller needs about `read_us` to finish what
+    /// it is sending. A seed is asked sooner, because it must never be idle.
+    pub(crate) fn mark_busy(&mut self, now: u64, read_us: u64) {
         if now >= self.busy_until_us {
-            self.busy_until_us = now + BUSY_BACKOFF.delay_us(self.busy_level);
+            let least_us = if self.is_seed { 0 } else { read_us.min(MAX_BUSY_US) };
+            self.busy_until_us = now + BUSY_BACKOFF.delay_us(self.busy_level).max(least_us);
             self.busy_level = self.busy_level.saturating_add(1);
         }
     }

@@ -112,6 +112,10 @@ impl SourceTable {
         self.preferred.remove(&slot);
     }
 
+    pub(crate) fn any_preferred(&self) -> bool {
+        !self.preferred.is_empty()
+    }
+
     pub(crate) fn any_runnable(&self) -> bool {
         !self.runnable.is_empty()
     }

@@ -8,9 +8,9 @@ const SAMPLE_US: u64 = 250_000;
 /// The budget covers this many seconds at the current rate. Further requests would only queue at uplinks that
 /// other nodes need.
 const BUDGET_S: u64 = 2;
-const MIN_BUDGET_BYTES: u64 = 16 << 20;
+const MIN_BUDGET_BYTES: u64 = 15 << 20;
 /// The budget while reads within the zone wait in queues. Each further one only adds a flow that loses packets.
-const QUEUED_BUDGET_MS: u64 = 1000;
+const QUEUED_BUDGET_MS: u64 = 700;
 const MIN_QUEUED_BUDGET_BYTES: u64 = 6 << 20;
 /// The budget while readers are active. It is small because an urgent piece is verified and written after all
 /// earlier arrivals.
@@ -35,6 +35,14 @@ impl Throughput {
         let previous = self.zone_latency_us;
         self.zone_latency_us =
             zone_latency_us.map_or(0, |latency_us| previous - previous / 4 + latency_us / 4);
+    }
+
+    pub(crate) fn zone_latency_us(&self) -> u64 {
+        self.zone_latency_us
+    }
+
+    pub(crate) fn bytes_per_s(&self) -> u64 {
+        self.rate
     }
 
     /// Returns the number of blobs to read at a time. A source's rate is known sooner than the total.

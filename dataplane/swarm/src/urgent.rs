@@ -11,7 +11,6 @@ use velo_object::BlobId;
 use crate::blob::{Blob, BlobSlot, Phase};
 use crate::blob_table::BlobTable;
 use crate::picker::{Pick, Picker};
-use crate::rate_limit::RateLimiter;
 use crate::source::{Source, SourceSlot};
 use crate::source_table::SourceTable;
 
@@ -80,15 +79,13 @@ impl UrgentPieces {
         blobs: &BlobTable,
         sources: &SourceTable,
         picker: &Picker,
-        limiter: &RateLimiter,
+        may_read: impl Fn(&Blob) -> bool,
     ) -> Option<(BlobSlot, Pick)> {
         let mut position = 0;
         while let Some(entry) = self.queue.get(position).copied() {
             let obsolete = match blobs.slot_of(&entry.blob).and_then(|slot| Some((slot, blobs.get(slot)?))) {
                 Some((slot, blob)) if blob.phase == Phase::Open && blob.unrequested.contains(entry.index) => {
-                    if limiter.allows(blob.sort_key)
-                        && entry.should_read_from(now, blob, source, sources, picker)
-                    {
+                    if may_read(blob) && entry.should_read_from(now, blob, source, sources, picker) {
                         self.queue.remove(position);
                         return Some((slot, Pick::piece(entry.index, blob.pieces().size_bytes())));
                     }

@@ -4,7 +4,8 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use velo_tests::{Node, Settings, wait_until};
+use velo_tests::content::assert_same;
+use velo_tests::{Cluster, Node, Settings, text, wait_until};
 
 use crate::Pair;
 use crate::fixtures::Tree;
@@ -66,5 +67,31 @@ fn commands_wait_for_a_stalled_disk_and_then_succeed() {
     assert!(status.wait_with_output().expect("its output").status.success());
     own.assert_got(&read.wait_with_output().expect("its output"));
     tree.assert_got(&get.wait_with_output().expect("its output"));
+    assert_nobody_was_blamed(node);
+}
+
+#[test]
+fn a_frozen_destination_holds_up_only_its_own_transfer() {
+    let mut settings = settings();
+    settings.extra += "[net.limits]\ndownload = \"200Mbit/s\"\n";
+    let cluster = Cluster::start_with(2, &settings);
+    let Some(volume) = crate::ext4(&cluster.path("volume"), 512 << 20) else { return };
+    let large = Tree::put(&cluster, 0, 1, BYTES, &[]);
+    let small = Tree::put(&cluster, 0, 2, 8 << 20, &[]);
+    let node = &cluster.nodes[1];
+    let destination = volume.dir().join("large");
+    let mut get = start(&mut node.command(&["get", &large.id, text(&destination)]));
+    wait_until("pieces arrive", || node.counter("pieces_verified_total") >= 4);
+
+    volume.freeze(true);
+    // The pieces that wait for the volume take all the buffers that they may have.
+    thread::sleep(Duration::from_secs(3));
+    let mut other = start(&mut small.get(node));
+    wait_until("the other transfer ends", || other.try_wait().expect("a child").is_some());
+    small.assert_got(&other.wait_with_output().expect("its output"));
+    volume.freeze(false);
+
+    assert!(get.wait().expect("a child").success());
+    assert_same(&large.source, &destination);
     assert_nobody_was_blamed(node);
 }

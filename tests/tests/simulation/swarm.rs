@@ -39,6 +39,15 @@ fn distribution_time_is_near_the_lower_bound() {
 }
 
 #[test]
+fn a_piece_costs_far_fewer_announcements_than_a_node_has_neighbours() {
+    const NODES: usize = 24;
+    const PIECES: u64 = 192;
+    let (outcome, ratio) = run(&Scenario::one_zone(1, PIECES << 20, NODES, 0.04 * GBIT));
+    assert!(ratio <= 1.25, "{ratio}");
+    assert!(outcome.announcements <= 6 * PIECES * NODES as u64, "{}", outcome.announcements);
+}
+
+#[test]
 fn one_copy_crosses_each_link_between_zones() {
     for (nodes, seed) in swarms(&[(30, 1)], &[(30, 5), (63, 2)]) {
         let (outcome, _) = run(&one_zone(seed, nodes).three_zones());

@@ -13,9 +13,10 @@ use velo_context::node::Node;
 
 use super::{Record, Role, Setting, Settings};
 
-/// Interval between checks of the file. An edit is read once the file has stayed the same for one interval, so that
+/// Interval between checks of the file. An edit is read once the file has stayed the same for [`SETTLE_TIME`], so that
 /// a half-written file lifts no limit.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Inode, size and time of the last change of the file, if it exists.
 type Stamp = Option<(u64, u64, i64, i64)>;
@@ -57,7 +58,7 @@ impl Watcher {
         let mut read: Option<Stamp> = None;
         let mut seen = self.stamp();
         loop {
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(if read == Some(seen) { POLL_INTERVAL } else { SETTLE_TIME });
             let stamp = self.stamp();
             if stamp == seen && read.replace(stamp) != Some(stamp) {
                 self.read_file();

@@ -12,7 +12,11 @@ use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// Returns the time between two statuses. Without a progress bar, they only have to notice an interrupt.
+pub fn progress_interval(node: &Node) -> Duration {
+    Duration::from_millis(if node.output.terminal { 100 } else { 400 })
+}
+
 /// Default time for which a job waits for a source.
 pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -39,7 +43,7 @@ pub fn follow(
     let socket = &node.paths().socket();
     let mut client = Client::connect(socket)?;
     let mut last_running_at = Instant::now();
-    for response in client.watch(job, PROGRESS_INTERVAL)? {
+    for response in client.watch(job, progress_interval(node).min(timeout / 4))? {
         let Response::Progress(status) = response? else { continue };
         on_progress(&status);
         match status.state {

@@ -203,6 +203,8 @@ pub enum PeerRequest {
     Strain,
     /// Succeeds if a token has uploaded some content to the callee, since 0.17.0.
     HasUploaded(TokenId, ObjectId),
+    /// Compares one hash of all replicated tables, since 0.17.0. [`PeerResponse::Equal`].
+    Tables([u8; 32]),
 }
 
 /// A request for several members.
@@ -427,6 +429,7 @@ impl PeerRequest {
             Self::Paxos(message) => matches!(message.body, paxos::Request::Learn),
             Self::Copy(request) => matches!(request, CopyRequest::PushShares(_)),
             Self::Backup(request) => matches!(request, BackupRequest::Push(_)),
+            Self::Download(request) => matches!(request, DownloadRequest::Notes(..)),
             Self::Have { pulling, .. } => !pulling,
             _ => false,
         }
@@ -482,6 +485,7 @@ impl PeerRequest {
             | Self::ShareTokens(_)
             | Self::Down
             | Self::Summary(_)
+            | Self::Tables(_)
             | Self::Usage
             | Self::Mapped(_)
             | Self::Repository(_)

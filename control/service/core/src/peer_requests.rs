@@ -259,6 +259,7 @@ impl Layer for Core {
                 .map(|()| PeerResponse::Done)
                 .map_err(Failure::from),
             PeerRequest::Summary(hash) => Ok(PeerResponse::Equal(hash == self.sync.summary().hash())),
+            PeerRequest::Tables(hash) => Ok(PeerResponse::Equal(hash == self.sync.tables_digest())),
             PeerRequest::Sweep { ids, max_age_ms } => Ok(PeerResponse::Swept(
                 self.directory.sweeper.handle(&ids, Duration::from_millis(max_age_ms)).await,
             )),

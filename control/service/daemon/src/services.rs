@@ -152,7 +152,7 @@ impl Services {
             self.cluster.expire_absent_members().await;
             let last_pass = Instant::now();
             loop {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+                velo_runtime::tick(CHECK_INTERVAL).await;
                 self.cluster.expire_ephemeral_members(Instant::now()).await;
                 if last_pass.elapsed() >= interval || self.names.refs().has_excess_tombstones() {
                     break;

@@ -79,7 +79,7 @@ impl Failover {
                     self.schedule(&repository, head, previous.remove(&name)).map(|next| (name, next)),
                 );
             }
-            tokio::time::sleep(TICK).await;
+            velo_runtime::tick(TICK).await;
         }
     }
 

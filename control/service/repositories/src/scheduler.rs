@@ -103,7 +103,7 @@ impl Scheduler {
     pub(super) async fn start(self: Arc<Self>) {
         while let Err(error) = self.load().await {
             tracing::debug!(%error, "cannot load the local repositories; retrying");
-            tokio::time::sleep(POLL_INTERVAL).await;
+            velo_runtime::tick(POLL_INTERVAL).await;
         }
         velo_git::remove_unfinished(&self.cluster.paths.repositories_dir());
         if let Err(error) = std::fs::create_dir_all(self.cluster.paths.repositories_dir()) {
@@ -134,7 +134,7 @@ impl Scheduler {
             }
             self.cleanup.clean_up_removed();
             tokio::select! {
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                () = velo_runtime::tick(POLL_INTERVAL) => {}
                 () = self.wakeup.notified() => {}
             }
         }

@@ -1,6 +1,9 @@
 //! The source of wall time. Services read it through [`crate::now_ms`].
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::Instant;
 
 /// A wall clock. It may be wrong, and may jump in both directions.
 pub trait Clock: Send + Sync {
@@ -16,4 +19,11 @@ impl Clock for SystemClock {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
     }
+}
+
+/// Sleeps for about `interval`, until a multiple of it. The periodic checks of all services then share their wake-ups.
+pub async fn tick(interval: Duration) {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let late_ns = (START.elapsed() + interval / 2).as_nanos() % interval.as_nanos().max(1);
+    tokio::time::sleep(interval + interval / 2 - Duration::from_nanos(late_ns as u64)).await;
 }

@@ -236,10 +236,9 @@ impl EngineHandle {
         self.shared.board.all()
     }
 
-    /// Waits until the job's status is newer than version `seen_version` (0: any), the job has ended, or
-    /// `timeout` expires. Returns `None` for an unknown job.
-    pub fn wait_change(&self, job: JobId, seen_version: u64, timeout: Duration) -> Option<(u64, JobStatus)> {
-        self.shared.board.wait(job, seen_version, timeout)
+    /// Waits until the job has ended or `timeout` expires. Returns `None` for an unknown job.
+    pub fn wait_for_end(&self, job: JobId, timeout: Duration) -> Option<JobStatus> {
+        self.shared.board.wait_for_end(job, timeout)
     }
 
     /// Delivers a session event. Blocks while the inbox is full. This cannot deadlock, because the engine

@@ -13,7 +13,7 @@ use velo_socket::{JobId, JobState, Withholding};
 use super::job::PullRequest;
 use super::store_tasks::StoreResult;
 use super::transport::DeviceResult;
-use crate::session::SessionEvent;
+use crate::session::{PeerMessage, SessionEvent};
 
 /// Maximum number of queued inputs. Further senders block.
 const CAPACITY: usize = 1024;
@@ -63,28 +63,45 @@ pub(crate) struct Inbox {
     queue: ArrayQueue<Input>,
     waker: Waker,
     closed: AtomicBool,
+    /// Whether the engine could start no read, so that announcements need not wake it.
+    is_saturated: AtomicBool,
 }
 
 impl Inbox {
     pub(crate) fn new(waker: Waker) -> Self {
-        Self { queue: ArrayQueue::new(CAPACITY), waker, closed: AtomicBool::new(false) }
+        Self {
+            queue: ArrayQueue::new(CAPACITY),
+            waker,
+            closed: AtomicBool::new(false),
+            is_saturated: AtomicBool::new(false),
+        }
     }
 
     /// Enqueues an input, blocking while the queue is full. Returns false if the engine has stopped.
     pub(crate) fn push(&self, mut input: Input) -> bool {
+        let is_announcement = matches!(&input, Input::Session(event) if matches!(**event, SessionEvent::Message { message: PeerMessage::HaveMore { .. }, .. }));
         loop {
             if self.closed.load(Ordering::Acquire) {
                 return false;
             }
             match self.queue.push(input) {
                 Ok(()) => {
-                    self.waker.wake();
+                    let can_wait = is_announcement
+                        && self.is_saturated.load(Ordering::SeqCst)
+                        && self.queue.len() < CAPACITY / 2;
+                    if !can_wait {
+                        self.waker.wake();
+                    }
                     return true;
                 }
                 Err(rejected) => input = rejected,
             }
             std::thread::sleep(Duration::from_millis(1));
         }
+    }
+
+    pub(crate) fn set_saturated(&self, is_saturated: bool) {
+        self.is_saturated.store(is_saturated, Ordering::SeqCst);
     }
 
     pub(crate) fn pop(&self) -> Option<Input> {

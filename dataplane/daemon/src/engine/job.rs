@@ -8,10 +8,12 @@ use std::time::Duration;
 use velo_object::{BlobId, NodeId, ObjectId, PACKED_FILE_BYTES};
 use velo_socket::{JobId, JobState, JobStatus, Priority, SourceOutcome, Withholding};
 use velo_store::Hold;
+use velo_swarm::DeviceId;
 
 use super::neighbourhood::Neighbourhood;
 use super::tree_packs::TreePacks;
 use super::withheld::Withheld;
+use crate::devices::STORE;
 
 /// Maximum number of missing blobs in a status.
 const MAX_LISTED_MISSING: usize = 64;
@@ -49,6 +51,8 @@ pub(super) struct Job {
     pub(super) tables_only: bool,
     pub(super) on_demand: bool,
     pub(super) has_sinks: bool,
+    /// The device of its first sink. Only jobs with the same one compete for admission.
+    pub(super) device: DeviceId,
     /// Whether its roots suffice to start it again.
     pub(super) can_restart: bool,
     /// Whether it waits for space, and how often it has done so.
@@ -101,6 +105,7 @@ impl Job {
             tables_only: false,
             on_demand: false,
             has_sinks: false,
+            device: STORE,
             can_restart: false,
             is_parked: false,
             parkings: 0,

@@ -6,8 +6,9 @@
 //! |---|---|---|
 //! | `velod-engine` | all state listed below | |
 //! | `velod-worker-N` | one fabric port, or some TCP streams | a command ring and an event ring |
-//! | `velod-verify-N` | the piece that it hashes and stores | a check ring and a verdict ring |
-//! | `velod-task-N` | one blocking store, copy or RDMA operation | a task queue and the inbox |
+//! | `velod-verify-N` | the piece that it hashes | a check ring and a verdict ring |
+//! | `velod-task-N` | one blocking store or RDMA operation | a task queue and the inbox |
+//! | `velod-write`, `-load`, `-copy`, `-task` | one operation on one device | that device's queues |
 //! | `velod-session` | TLS connections to peers | [`Peers`] and the inbox |
 //!
 //! Other threads use an [`EngineHandle`]. It sends requests to the inbox, and reads job statuses from a
@@ -45,13 +46,14 @@ mod calibration;
 mod channel;
 mod clock;
 mod event_loop;
-pub(crate) mod fatal;
 mod handle;
 mod inbox;
 mod job;
 mod jobs;
 mod neighbourhood;
+mod overload;
 mod peers;
+mod rehearsal;
 mod start;
 mod status_board;
 mod store_tasks;
@@ -68,4 +70,5 @@ pub use crate::metrics::{PeerTraffic, Report};
 pub use handle::EngineHandle;
 pub use job::PullRequest;
 pub use peers::Peers;
+pub use rehearsal::Rehearsal;
 pub use start::{DataPlane, DataPlaneOptions, RunningDataPlane};

@@ -26,10 +26,10 @@ use velo_swarm::{Limits, Planner, Rates};
 use super::calibration::Calibrator;
 use super::channel::Channel;
 use super::event_loop::{Engine, Timers};
-use super::fatal::{AbortOnPanic, AbortingServe};
 use super::handle::{EngineHandle, Shared};
 use super::inbox::Input;
 use super::peers::Peers;
+use super::rehearsal::Rehearsal;
 use super::store_tasks;
 use super::swarm::Swarm;
 use super::transfers::Transfers;
@@ -37,7 +37,9 @@ use super::transport::{LocalFabrics, PacketFabric, RdmaFabric, RdmaSetup, Transp
 use super::verifiers::Verifiers;
 use crate::carrier::{Carrier, PortCarrier, PortInfo};
 use crate::coding::{Encoder, RequestPolicy, thread_time};
+use crate::devices::Devices;
 use crate::fabrics::{self, FabricOptions, OpenFabrics};
+use crate::fatal::{AbortOnPanic, AbortingServe};
 use crate::metrics::Metrics;
 use crate::piece_cache::PieceCache;
 use crate::rdma_ports::RdmaPorts;
@@ -46,7 +48,7 @@ use crate::sizing;
 use crate::topology::{self, Core};
 use crate::uploads::{UploadLimiter, UploadLimits};
 use crate::verifier_stats::BusyTime;
-use crate::verify::{Verifier, VerifierQueues};
+use crate::verify::{Verifier, VerifierQueues, Written};
 use crate::worker::Worker;
 use crate::worker_stats::WorkerStats;
 
@@ -70,8 +72,6 @@ const CODED_SHARE: u64 = 16;
 const PATH_BYTES: usize = 64 << 10;
 /// Minimum size of one worker's serve pool.
 const MIN_SERVE_BYTES: u64 = 4 * PIECE_BYTES;
-/// Threads that copy blobs of this node into callers' files. Each copy uses all cores.
-const COPY_THREADS: usize = 2;
 /// Threads that create and destroy queue pairs. They are separate so that a slow device does not delay the
 /// store.
 const DEVICE_THREADS: usize = 2;
@@ -117,6 +117,8 @@ pub struct DataPlaneOptions {
     pub upload_clock: fn() -> Instant,
     /// Clock by which coding is charged to a thread's budget: the processor time of the calling thread.
     pub coding_clock: fn() -> Duration,
+    /// Replaces the workers, for a benchmark.
+    pub rehearsal: Option<Rehearsal>,
 }
 
 impl DataPlaneOptions {
@@ -148,6 +150,7 @@ impl DataPlaneOptions {
             rates: download_rates(limits),
             upload_clock: Instant::now,
             coding_clock: thread_time,
+            rehearsal: None,
         }
     }
 }
@@ -203,6 +206,8 @@ impl DataPlane {
         let buffers = pool.capacity();
         *metrics.pool.lock() = Some(pool.clone());
         metrics.gauges.dataplane_cores.store(usable_cores as u64, Relaxed);
+        let devices = Devices::new(usable_cores, options.verifiers);
+        let written = Written::new(sleeper.waker());
         // A verifier's share of the buffers, plus a margin for workers that choose it at the same moment.
         let check_capacity = buffers / verifier_count + 64;
         let mut verifier_channels = Vec::new();
@@ -220,6 +225,8 @@ impl DataPlane {
                 sleeper: thread_sleeper,
                 busy,
                 backlog: Arc::default(),
+                devices: devices.clone(),
+                written: written.clone(),
             });
         }
         let coded_bytes = options.memory_bytes / CODED_SHARE;
@@ -228,6 +235,7 @@ impl DataPlane {
         let uploads = Arc::new(UploadLimiter::new(options.uploads, options.upload_clock));
         let serve = Arc::new(StoreServe {
             store: store.clone(),
+            devices: devices.clone(),
             metrics: metrics.clone(),
             uploads: uploads.clone(),
             sends: SharedSends::new(move |node| peers.distance(node) > 1),
@@ -244,6 +252,7 @@ impl DataPlane {
         }
         let spin = sizing::can_spin(usable_cores, planned_workers.len());
         let mut worker_channels = Vec::new();
+        let mut imitated = Vec::new();
         for (index, PlannedWorker { fabric, description, port, .. }) in
             planned_workers.into_iter().enumerate()
         {
@@ -271,6 +280,10 @@ impl DataPlane {
             };
             let core = pins.as_ref().ok().map(|pins| pins[index]);
             worker_channels.push(Channel::new(commands, consumer));
+            if options.rehearsal.is_some() {
+                imitated.push(worker);
+                continue;
+            }
             let (metrics, poll) = (metrics.clone(), options.poll);
             threads.push(Builder::new().name(format!("velod-worker-{index}")).spawn(move || {
                 let _guard = AbortOnPanic;
@@ -280,6 +293,10 @@ impl DataPlane {
                 let _ = worker.stats.placement.set(format!("{placement}, poll {poll}"));
                 worker.run(|note| metrics.note(note));
             })?);
+        }
+        if let Some(rehearsal) = options.rehearsal.clone() {
+            let verdicts = written.clone();
+            threads.push(Builder::new().spawn(move || rehearsal.run(imitated, &verdicts))?);
         }
         // The first verifiers get most pieces, so they take the free cores of the card's node.
         let card_cores = cores.iter().filter(|core| pins.is_ok() && Some(core.numa) == card_numa).count();
@@ -313,8 +330,7 @@ impl DataPlane {
             let shared = shared.clone();
             move |result| shared.inbox.push(Input::StoreResult(Box::new(result)))
         };
-        let tasks = store_tasks::start(sizing::store_threads(usable_cores), &store, send.clone())?;
-        let copy_tasks = store_tasks::start(COPY_THREADS, &store, send)?;
+        let tasks = store_tasks::start(sizing::store_threads(usable_cores), &store, send)?;
         if let Some(rdma) = &fabrics.rdma {
             let shared = shared.clone();
             rdma.start_tasks(DEVICE_THREADS, move |result| {
@@ -328,10 +344,10 @@ impl DataPlane {
         let workers = Workers::new(worker_channels, worker_count, max_negotiated_paths(&options));
         let handle = EngineHandle::new(shared.clone());
         let engine = Engine {
-            transfers: Transfers::new(store, tasks.clone(), copy_tasks, shared.clone()),
+            transfers: Transfers::new(store, tasks.clone(), devices.clone(), shared.clone()),
             swarm: Swarm::new(planner, sessions.clone(), tasks.clone(), shared.clone()),
             transport: Transport::new(workers, fabrics, calibrator, pool, sessions, metrics),
-            verifiers: Verifiers::new(verifier_channels),
+            verifiers: Verifiers::new(verifier_channels, written),
             tasks,
             shared,
             sleeper,
@@ -349,7 +365,7 @@ impl DataPlane {
             engine.shared.metrics.thread_times.register_current();
             engine.run()
         })?);
-        Ok(RunningDataPlane { handle, uploads, threads })
+        Ok(RunningDataPlane { handle, uploads, devices, threads })
     }
 }
 
@@ -485,6 +501,7 @@ fn pin_and_describe(core: Option<Core>, metrics: &Metrics) -> String {
 #[derive(Debug)]
 pub struct RunningDataPlane {
     uploads: Arc<UploadLimiter>,
+    devices: Arc<Devices>,
     handle: EngineHandle,
     threads: Vec<JoinHandle<()>>,
 }
@@ -514,5 +531,6 @@ impl Drop for RunningDataPlane {
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
+        self.devices.close();
     }
 }

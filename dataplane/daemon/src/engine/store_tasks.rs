@@ -191,7 +191,7 @@ fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>)
 }
 
 /// Runs a task. Returns false if the engine has stopped.
-fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bool {
+pub(super) fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bool {
     match task {
         StoreTask::Open { serial, blob, kind, trusted_bytes, is_whole, sink, trees } => {
             let is_needed = !trees.is_empty() && !store.has_pack(&blob).unwrap_or(false);

@@ -7,7 +7,7 @@ use std::thread::{Builder, JoinHandle};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::fatal::AbortOnPanic;
+use crate::fatal::AbortOnPanic;
 
 /// The queue has no limit of its own: each active blob has only a few tasks, and each peer's subscriptions
 /// are bounded.

@@ -1,17 +1,20 @@
 //! The engine's connection to the verifier threads.
 
+use std::sync::Arc;
+
 use super::channel::Channel;
-use crate::verify::{Check, Report};
+use crate::verify::{Check, Report, Written};
 
 pub(super) struct Verifiers {
     channels: Vec<Channel<Check, Report>>,
+    written: Arc<Written>,
     /// Number of checks without a verdict, including those submitted by workers.
     pending: usize,
 }
 
 impl Verifiers {
-    pub(super) fn new(channels: Vec<Channel<Check, Report>>) -> Self {
-        Self { channels, pending: 0 }
+    pub(super) fn new(channels: Vec<Channel<Check, Report>>, written: Arc<Written>) -> Self {
+        Self { channels, written, pending: 0 }
     }
 
     /// Sends a check to the verifier with the shortest queue.
@@ -41,12 +44,12 @@ impl Verifiers {
     }
 
     pub(super) fn has_verdicts(&self) -> bool {
-        self.channels.iter().any(Channel::has_events)
+        self.channels.iter().any(Channel::has_events) || !self.written.reports.is_empty()
     }
 
-    /// Takes up to `limit` verdicts from each verifier.
+    /// Takes up to `limit` verdicts from each verifier, and from the devices.
     pub(super) fn take_verdicts(&mut self, limit: usize) -> Vec<Report> {
-        let mut verdicts = Vec::new();
+        let mut verdicts: Vec<_> = std::iter::from_fn(|| self.written.reports.pop()).take(limit).collect();
         self.channels.iter_mut().for_each(|channel| channel.receive(&mut verdicts, limit));
         verdicts
     }

@@ -9,7 +9,9 @@ use std::sync::atomic::AtomicU64;
 use velo_object::{BlobId, NodeId};
 use velo_socket::{Error, JobId, Priority};
 use velo_store::{PackPatch, StageKind, Staging};
+use velo_swarm::DeviceId;
 
+use crate::devices::STORE;
 use crate::target::Target;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +60,8 @@ pub(super) struct Want {
     pub(super) size_error: Option<(u64, Error)>,
     /// Peers that sent invalid data for this blob.
     pub(super) blamed_peers: Vec<NodeId>,
-    /// Verified pieces that have not been announced yet, and whether each is a hole.
-    pub(super) unannounced: Vec<(u64, bool)>,
+    /// The [device of the job](super::job::Job::device) for which it was admitted.
+    pub(super) device: DeviceId,
     /// Set for a pack of which the store has a part.
     pub(super) patch: Option<Arc<PackPatch>>,
     /// The received gaps of unfinished pieces, by offset. They outlive a failed read, so that retries
@@ -190,7 +192,7 @@ impl Wants {
             single_piece_target: None,
             size_error: None,
             blamed_peers: Vec::new(),
-            unannounced: Vec::new(),
+            device: STORE,
             patch: None,
             gaps: HashMap::new(),
             restriction: None,
@@ -206,10 +208,11 @@ impl Wants {
         self.admitted.iter()
     }
 
-    pub(super) fn admit(&mut self, now: u64, blob: BlobId) {
+    pub(super) fn admit(&mut self, now: u64, blob: BlobId, device: DeviceId) {
         self.admitted.insert(blob);
         if let Some(want) = self.wants.get_mut(&blob) {
             want.admitted_at = now;
+            want.device = device;
         }
     }
 

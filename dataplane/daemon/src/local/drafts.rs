@@ -49,6 +49,15 @@ pub(super) fn handle(
         (DraftRequest::Values(first), Some(owned)) => {
             Response::Values(owned.draft.values(first, MAX_DRAFT_VALUES))
         }
+        (DraftRequest::DirectFile, Some(owned)) => match owned.draft.direct_file() {
+            Some((file, mode)) => {
+                return Ok((
+                    Response::DirectFile { is_forced: mode == velo_files::DirectIo::Always },
+                    Some(file),
+                ));
+            }
+            None => Response::Done,
+        },
         (DraftRequest::Update(update), Some(owned)) => Response::Draft(owned.update(update)?),
         (DraftRequest::Commit(size_bytes), Some(draft)) => {
             let blob = draft.draft.commit(size_bytes).map_err(|e| store_error(&e))?.blob;

@@ -215,23 +215,18 @@ impl Jobs {
         jobs
     }
 
-    /// Like [`EngineHandle::wait_change`]. A job has version 0 until it reaches the engine.
-    pub(super) fn wait_change(
-        &self,
-        job: JobId,
-        version: u64,
-        mut timeout: Duration,
-    ) -> Option<(u64, JobStatus)> {
+    /// Like [`EngineHandle::wait_for_end`], but also returns when a deferred job starts.
+    pub(super) fn wait_for_end(&self, job: JobId, mut timeout: Duration) -> Option<JobStatus> {
         let mut table = self.table.lock();
         if table.deferred.contains_key(&job) {
             self.released.wait_for(&mut table, std::mem::take(&mut timeout));
         }
         let deferred = table.deferred.get(&job).map(|deferred| deferred.status(job));
         if let Some(status) = deferred.or_else(|| table.ended.get(&job).cloned()) {
-            return Some((0, status));
+            return Some(status);
         }
         drop(table);
-        let (version, status) = self.engine.wait_change(job, version, timeout)?;
-        Some((version, self.table.lock().with_preparation(status)))
+        let status = self.engine.wait_for_end(job, timeout)?;
+        Some(self.table.lock().with_preparation(status))
     }
 }

@@ -42,8 +42,8 @@ pub use store_client::{StoreClient, StoreService};
 
 /// Maximum number of connections. velo-control keeps about a hundred, and one for each download.
 const MAX_CONNECTIONS: usize = 2048;
-/// Interval at which the accepting thread checks for shutdown and for expired job leases.
-const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+/// Interval at which the accepting thread checks for expired job leases.
+const LEASE_POLL: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// Grace period for connections at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -160,6 +160,8 @@ impl LocalSocket {
 impl Drop for LocalSocket {
     fn drop(&mut self) {
         self.context.stopping.store(true, Ordering::Release);
+        // This wakes the accepting thread.
+        drop(UnixStream::connect(&self.path));
         let _ = std::fs::remove_file(&self.path);
         if let Some(acceptor) = self.acceptor.take() {
             let _ = acceptor.join();
@@ -196,11 +198,11 @@ fn listen(path: &Path) -> Result<UnixListener, LocalError> {
 }
 
 fn accept(context: &Arc<Context>, connections: &Arc<OpenConnections>, listener: &UnixListener, group: u32) {
-    let _guard = crate::engine::fatal::AbortOnPanic;
+    let _guard = crate::fatal::AbortOnPanic;
     let mut last_id = 0;
     while !context.stopping.load(Ordering::Acquire) {
         let mut poll_fds = [PollFd::from_borrowed_fd(listener.as_fd(), PollFlags::IN)];
-        let _ = poll(&mut poll_fds, Some(&STOP_POLL));
+        let _ = poll(&mut poll_fds, Some(&LEASE_POLL));
         context.jobs.expire_leases(Instant::now());
         let stream = match listener.accept() {
             Ok((stream, _)) => stream,

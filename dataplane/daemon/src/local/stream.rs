@@ -80,13 +80,13 @@ pub(super) fn watch(
     every_ms: u32,
 ) -> Result<(), FrameError> {
     let interval = Duration::from_millis(every_ms.clamp(10, 60_000).into());
-    let mut seen_version = 0;
+
     loop {
-        let Some((version, status)) = context.jobs.wait_change(job, seen_version, Duration::ZERO) else {
+        let Some(status) = context.jobs.wait_for_end(job, Duration::ZERO) else {
             let message = format!("there is no job {job}: it may have ended long ago");
             return connection.send_response(&Response::Error(error(ErrorCode::NotFound, message)), &[]);
         };
-        seen_version = version;
+
         let ended = !matches!(status.state, JobState::Running | JobState::Waiting);
         connection.send_response(&Response::Progress(status), &[])?;
         if ended {
@@ -102,11 +102,12 @@ pub(super) fn watch(
             if is_disconnected(context, connection) {
                 return connection.send_response(&Response::Error(cancelled()), &[]);
             }
-            match context.jobs.wait_change(job, seen_version, remaining.min(POLL_INTERVAL)) {
-                Some((version, status)) if matches!(status.state, JobState::Running | JobState::Waiting) => {
-                    seen_version = version;
-                }
-                _ => break,
+            if !context
+                .jobs
+                .wait_for_end(job, remaining.min(POLL_INTERVAL))
+                .is_some_and(|status| status.state.is_active())
+            {
+                break;
             }
         }
     }

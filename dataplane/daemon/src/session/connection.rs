@@ -1,8 +1,8 @@
 //! The connection of one session: the hello exchange, registration, and the send and receive loops.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
@@ -30,6 +30,8 @@ pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const OWN_DIAL_GRACE: Duration = Duration::from_secs(2);
 /// Interval between pings, which keep the session alive and measure its round trip.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of pings in a row that are left out because other frames were sent.
+const MAX_SKIPPED_PINGS: u32 = 5;
 /// The session ends if nothing is received for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for writing one frame, and for reading the remainder of one.
@@ -381,6 +383,12 @@ async fn sleep_in_slices(remaining: Duration, until: SystemTime) {
     }
 }
 
+/// All sessions of a node ping at the same times, so that they share a wake-up.
+fn next_ping_time() -> Instant {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    *START + PING_INTERVAL * (START.elapsed().div_duration_f64(PING_INTERVAL) as u32 + 1)
+}
+
 /// Sends queued frames and pings. Returns the reason for ending the session.
 async fn transmit(
     session: &Session,
@@ -391,13 +399,23 @@ async fn transmit(
         Ok(ping) => ping,
         Err(error) => return error.to_string(),
     };
-    let mut ping_at = Instant::now() + PING_INTERVAL;
+    let mut ping_at = next_ping_time();
+    let mut has_sent = false;
+    let mut skipped_pings = MAX_SKIPPED_PINGS;
     loop {
         let bytes = match timeout_at(ping_at.into(), queue.recv()).await {
-            Ok(Some(bytes)) => bytes,
+            Ok(Some(bytes)) => {
+                has_sent = true;
+                bytes
+            }
             Ok(None) => return "velod is stopping".to_owned(),
             Err(_) => {
-                ping_at = Instant::now() + PING_INTERVAL;
+                ping_at = next_ping_time();
+                if std::mem::take(&mut has_sent) && skipped_pings < MAX_SKIPPED_PINGS {
+                    skipped_pings += 1;
+                    continue;
+                }
+                skipped_pings = 0;
                 session.health.lock().pinged_at.get_or_insert_with(Instant::now);
                 session.queued_bytes.fetch_add(ping.len(), Ordering::Relaxed);
                 ping.clone()

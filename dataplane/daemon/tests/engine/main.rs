@@ -425,7 +425,7 @@ fn invalid_requests_are_refused() {
     let empty = a.handle().pull(velod::engine::PullRequest::default()).expect_err("nothing to get");
     assert_eq!(empty.code, ErrorCode::Invalid);
     assert_eq!(a.handle().cancel(1).expect_err("no such job").code, ErrorCode::NotFound);
-    assert!(a.handle().wait_change(1, 0, Duration::from_secs(5)).is_none());
+    assert!(a.handle().wait_for_end(1, Duration::from_secs(5)).is_none());
 }
 
 #[test]

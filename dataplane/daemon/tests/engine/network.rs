@@ -240,10 +240,9 @@ impl Node {
     /// Waits until the status satisfies `state`. Panics if the job ends first.
     pub fn wait_for(&self, job: JobId, state: impl Fn(&JobStatus) -> bool) -> JobStatus {
         let deadline = Instant::now() + Duration::from_secs(120);
-        let mut seen = 0;
+
         loop {
-            let (version, status) =
-                self.handle().wait_change(job, seen, Duration::from_millis(200)).expect("a known job");
+            let status = self.handle().wait_for_end(job, Duration::from_millis(5)).expect("a known job");
             if state(&status) {
                 return status;
             }
@@ -252,7 +251,6 @@ impl Node {
                 "{status:?} {:#?}",
                 self.handle().report()
             );
-            seen = version;
         }
     }
 

@@ -62,6 +62,7 @@ pub use tls::{TlsError, TlsKeys, prepare_client, prepare_server};
 use self::frame::{Frame, MAX_READ_BYTES, Request};
 use self::path::{Path, PollContext, TOTAL_SCRATCH_BYTES};
 use self::sealed::ChunkPool;
+use crate::ring::{Sleeper, Waker};
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, ReadError, Serve};
 
 /// Maximum outstanding reads on a path, in each direction. Part of the protocol.
@@ -141,6 +142,8 @@ pub enum AddPathError {
 const MAX_EPOLL_EVENTS: usize = 256;
 /// Maximum paths served in one poll.
 const PATHS_PER_POLL: usize = 32;
+/// Stands for [`Tcp::loads`] in the epoll set.
+const LOADS: PathId = PathId::MAX;
 
 /// The TCP fabric of one worker.
 pub struct Tcp {
@@ -152,6 +155,11 @@ pub struct Tcp {
     run_queue: VecDeque<PathId>,
     /// Paths that wait for a chunk to encrypt into.
     starved: VecDeque<PathId>,
+    /// Paths whose next response waits for a device, with the end of that wait.
+    loading: HashMap<PathId, Instant>,
+    /// Signals that a device has read a range.
+    loads: Sleeper,
+    waker: Waker,
     scratch: Box<[u8]>,
     chunks: ChunkPool,
     /// Time of the last poll.
@@ -170,6 +178,13 @@ impl Tcp {
     /// Fails if no descriptor is available.
     pub fn new(options: TcpOptions, serve: Arc<dyn Serve>) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let loads = Sleeper::new()?;
+        epoll::add(
+            &epoll,
+            loads.descriptor(),
+            epoll::EventData::new_u64(LOADS),
+            epoll::EventFlags::IN | epoll::EventFlags::ET,
+        )?;
         Ok(Self {
             options,
             serve,
@@ -177,6 +192,9 @@ impl Tcp {
             paths: HashMap::new(),
             run_queue: VecDeque::new(),
             starved: VecDeque::new(),
+            loading: HashMap::new(),
+            waker: loads.waker(),
+            loads,
             scratch: vec![0; TOTAL_SCRATCH_BYTES].into_boxed_slice(),
             chunks: ChunkPool::new(options.send_memory_bytes),
             now: Instant::now(),
@@ -282,6 +300,7 @@ impl Tcp {
                 now,
                 options: &self.options,
                 serve: &*self.serve,
+                waker: &self.waker,
                 scratch: &mut self.scratch,
                 chunks: &mut self.chunks,
                 counters: &mut self.counters,
@@ -293,6 +312,9 @@ impl Tcp {
                     let starved = self.chunks.starved;
                     if let Some(deadline) = path.deadline(&self.options) {
                         self.next_expiry = Some(self.next_expiry.map_or(deadline, |next| next.min(deadline)));
+                    }
+                    if let Some(deadline) = path.outgoing.check_loading(now) {
+                        self.loading.insert(id, deadline);
                     }
                     if path.is_runnable(starved) {
                         path.queued = true;
@@ -307,6 +329,18 @@ impl Tcp {
             self.wake_starved();
         }
         transferred
+    }
+
+    /// Schedules the paths that no longer wait for a device.
+    fn wake_loaded(&mut self, now: Instant) {
+        self.loading.retain(|id, deadline| {
+            let Some(path) = self.paths.get_mut(id) else { return false };
+            let next = path.outgoing.check_loading(now);
+            if next.is_none() && !std::mem::replace(&mut path.queued, true) {
+                self.run_queue.push_back(*id);
+            }
+            next.inspect(|next| *deadline = *next).is_some()
+        });
     }
 
     /// Schedules a path that waits for a chunk, if one is free.
@@ -415,6 +449,8 @@ impl Fabric for Tcp {
         self.now = now;
         let pending_count = self.pending_completions.len();
         completions.append(&mut self.pending_completions);
+        self.loads.disarm();
+        self.wake_loaded(now);
         let events = self.handle_events();
         let transferred = self.poll_paths(now, completions);
         let before = completions.len();
@@ -422,7 +458,11 @@ impl Fabric for Tcp {
         pending_count + events + transferred + (completions.len() - before) + self.run_queue.len()
     }
 
-    fn arm(&mut self, _: Instant) -> bool {
+    fn arm(&mut self, now: Instant) -> bool {
+        if !self.loading.is_empty() {
+            self.loads.arm(|| false);
+            self.wake_loaded(now);
+        }
         // The sockets always stay in the epoll set, because `poll` needs it to find the ready ones.
         self.run_queue.is_empty() && self.pending_completions.is_empty()
     }
@@ -440,7 +480,7 @@ impl Fabric for Tcp {
 
     fn next_deadline(&self) -> Option<Instant> {
         if self.run_queue.is_empty() && self.pending_completions.is_empty() {
-            self.next_expiry
+            self.loading.values().copied().chain(self.next_expiry).min()
         } else {
             Some(self.now)
         }

@@ -2,11 +2,14 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::time::Instant;
 
 use velo_object::NodeId;
 
 use super::READS_PER_PATH;
 use super::frame::{Frame, Reason, Request};
+use crate::loading::Readiness;
+use crate::ring::Waker;
 use crate::{FabricCounters, ProtocolError, Refusal, Serve, Served};
 
 /// Frames are gathered up to about this many bytes before they are sent.
@@ -37,6 +40,11 @@ pub(super) struct Outgoing {
     /// Frames that follow the current response.
     control: Vec<u8>,
     requests: VecDeque<Request>,
+    /// The state of the content of the first requests. The others have just arrived.
+    readiness: VecDeque<Readiness>,
+    /// The time since which the first request waits for a device, and whether it has waited too long.
+    loading_since: Option<Instant>,
+    has_expired: bool,
     response: Option<Response>,
 }
 
@@ -49,6 +57,9 @@ impl Outgoing {
             frame_batch_sent: 0,
             control,
             requests: VecDeque::new(),
+            readiness: VecDeque::new(),
+            loading_since: None,
+            has_expired: false,
             response: None,
         }
     }
@@ -84,7 +95,36 @@ impl Outgoing {
         self.frame_batch.is_empty()
             && self.control.is_empty()
             && self.response.is_none()
-            && self.requests.is_empty()
+            && !self.can_respond()
+    }
+
+    fn can_respond(&self) -> bool {
+        let first = self.requests.front().zip(self.readiness.front());
+        first.is_some_and(|(request, readiness)| {
+            request.cancelled || self.has_expired || readiness.patience().is_none()
+        })
+    }
+
+    /// Has the devices read the content of all new requests.
+    pub(super) fn prepare(&mut self, serve: &dyn Serve, waker: &Waker) {
+        for Request { blob, read_kind, offset_bytes, len, .. } in
+            self.requests.iter().skip(self.readiness.len())
+        {
+            self.readiness.push_back(serve.prepare(
+                blob,
+                *read_kind,
+                *offset_bytes..offset_bytes + u64::from(*len),
+                waker,
+            ));
+        }
+    }
+
+    /// Returns the time until which the next response waits for a device, if it does.
+    pub(super) fn check_loading(&mut self, now: Instant) -> Option<Instant> {
+        let patience = self.readiness.front()?.patience().filter(|_| self.response.is_none())?;
+        let deadline = *self.loading_since.get_or_insert(now) + patience;
+        self.has_expired = now >= deadline;
+        (!self.has_expired).then_some(deadline)
     }
 
     /// Returns the next bytes to send, with at most `limit` bytes of payload.
@@ -133,12 +173,18 @@ impl Outgoing {
 
     /// Encodes responses up to the first one with a payload.
     fn serve(&mut self, peer: NodeId, serve: &dyn Serve, counters: &mut FabricCounters) {
-        while self.frame_batch.len() < FRAME_BATCH_BYTES && self.response.is_none() {
-            let Some(request) = self.requests.pop_front() else { return };
+        while self.frame_batch.len() < FRAME_BATCH_BYTES && self.response.is_none() && self.can_respond() {
+            let Some((request, readiness)) = self.requests.pop_front().zip(self.readiness.pop_front()) else {
+                return;
+            };
+            self.loading_since = None;
+            self.has_expired = false;
             let Request { tag, len, offset_bytes, .. } = request;
             let range = offset_bytes..offset_bytes + u64::from(len);
             let response = if request.cancelled {
                 Err(Reason::Cancelled)
+            } else if readiness.patience().is_some() {
+                Err(Reason::Refusal(Refusal::Busy))
             } else {
                 serve.serve(peer, &request.blob, request.read_kind, range).map_err(Reason::Refusal)
             };

@@ -15,6 +15,7 @@ use super::patience::Patience;
 use super::record::{self, HEADER_BYTES, MAX_PLAINTEXT_BYTES, OVERHEAD_BYTES, Opened, TAG_BYTES};
 use super::sealed::{CARRY_BYTES, ChunkPool, RECORDS_PER_CHUNK, Tls};
 use super::{READS_PER_PATH, TcpOptions, TlsError, TlsKeys};
+use crate::ring::Waker;
 use crate::{Completion, FabricCounters, PathError, PathId, ProtocolError, Serve};
 
 /// Size of one socket read into the scratch buffer.
@@ -27,6 +28,7 @@ pub(super) struct PollContext<'a> {
     pub now: Instant,
     pub options: &'a TcpOptions,
     pub serve: &'a dyn Serve,
+    pub waker: &'a Waker,
     pub scratch: &'a mut [u8],
     pub chunks: &'a mut ChunkPool,
     pub counters: &'a mut FabricCounters,
@@ -103,6 +105,7 @@ impl Path {
         }
         self.patience.update(context.now, self.incoming.outstanding() > 0, received > 0);
 
+        self.outgoing.prepare(context.serve, context.waker);
         let sent = if !self.writable {
             0
         } else if self.tls.is_some() {

@@ -110,6 +110,11 @@ pub enum Response {
     Files(Vec<Option<StoredFile>>),
     /// To the requests for owners. A listing is empty after its last page.
     Owned(Vec<OwnedRoot>),
+    /// A draft's descriptor for direct I/O.
+    DirectFile {
+        /// Whether to use it always, and not only while the page cache is too slow.
+        is_forced: bool,
+    },
 }
 
 /// The sender of a call.

@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
+use velo_files::DirectIo;
 use velo_files::cores::parallel_map;
-use velo_files::extents::data_ranges;
 use velo_object::{
     ChainingValue, Expected, Outboard, OutboardBuilder, PIECE_BYTES, PieceSet, Pieces, Verified,
 };
@@ -50,11 +50,11 @@ impl Draft {
             let mut kept = PieceSet::new(pieces.count());
             own.keys().for_each(|index| _ = kept.insert(*index));
             self.staging.retain(&kept)?;
-            let ranges =
-                data_ranges(self.staging.writable_file()?, pieces.size_bytes()).at(self.staging.path())?;
-            let (mut unconfirmed, with_data) = (self.unconfirmed.lock(), ranges.into_iter());
+            let with_data =
+                Staging::pieces_with_data(self.staging.writable_file()?, pieces).at(self.staging.path())?;
+            let mut unconfirmed = self.unconfirmed.lock();
             // A piece of zeros has a value, but no data.
-            let candidates = with_data.flat_map(|range| pieces.covering(range)).chain(own.keys().copied());
+            let candidates = with_data.iter().chain(own.keys().copied());
             candidates
                 .filter(|index| !self.staging.has(*index))
                 .for_each(|index| _ = unconfirmed.insert(index));
@@ -85,6 +85,11 @@ impl Draft {
         self.staging.writable_file()?.try_clone().at(self.staging.path())
     }
 
+    /// Returns a descriptor for the owner's direct writes and their mode, if the file may have any.
+    pub fn direct_file(&self) -> Option<(File, DirectIo)> {
+        self.staging.direct_file().and_then(|(file, mode)| Some((file.try_clone().ok()?, mode)))
+    }
+
     /// Whether all missing pieces read as zeros, so that zeros need not be written.
     pub fn is_clean(&self) -> bool {
         !self.staging.is_dirty()
@@ -110,6 +115,8 @@ impl Draft {
         let indexes = wanted.iter().flat_map(|range| range.start..range.end.min(pieces.count()));
         if (indexes.clone().count() as u64) < pieces.count() {
             self.staging.record_use();
+        } else {
+            self.staging.expect_all();
         }
         let (present, missing): (Vec<u64>, Vec<u64>) = indexes.partition(|index| have.contains(*index));
         let bytes = missing.into_iter().map(|index| pieces.len(index)).sum();

@@ -17,6 +17,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use velo_files::tmpfs::has_all_pages;
 use velo_object::{BlobId, MAX_BLOB_BYTES, PIECE_BYTES, SizedBlob};
 
 pub use self::draft::Draft;
@@ -177,7 +178,9 @@ impl Drafts {
                     (Some(earlier), Some(sink)) => {
                         copy_pieces(earlier, &earlier.have(), sink).inspect_err(|_| earlier.mark_idle())?
                     }
-                    (_, Some(sink)) if !spec.is_resumable => sink.set_len(0).at("the destination")?,
+                    (_, Some(sink)) if !spec.is_resumable && !has_all_pages(sink) => {
+                        sink.set_len(0).at("the destination")?
+                    }
                     _ => {}
                 }
                 let sizes = spec.size_bytes.map_or((MAX_UNSIZED_BYTES, ASSUMED_BYTES), |size| (size, size));

@@ -23,8 +23,9 @@ use crate::{ScrubOptions, StoreError};
 const TABLE: &str = "store.scrub";
 const KEY: &[u8] = b"position";
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between checks of whether a pass is due.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before a pass, and the longest one between two looks at the clock.
+const PAUSE: Duration = Duration::from_secs(1);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The persisted progress of the scrub. Times are Unix seconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -87,9 +88,11 @@ impl Scrubber {
         self.shared.counts.scrub_completed_s.store(position.completed_s, Relaxed);
         let control =
             ScanControl::paced(Pacer::new(options.rate_bytes_per_s.get(), self.shared.checks.clone()));
-        while self.shared.checks.sleep(POLL_INTERVAL) {
+        while self.shared.checks.sleep(PAUSE) {
             // Use the absolute difference, because the clock may have been set back.
-            if position.after.is_none() && now_s().abs_diff(position.started_s) < options.interval.as_secs() {
+            let due_in_s = options.interval.as_secs().saturating_sub(now_s().abs_diff(position.started_s));
+            if position.after.is_none() && due_in_s > 0 {
+                self.shared.checks.sleep((Duration::from_secs(due_in_s) - PAUSE).min(CLOCK_INTERVAL));
                 continue;
             }
             let result = self.run_pass(&mut position, &control);

@@ -1,5 +1,6 @@
 //! Fills the memory tier from the disks, and verifies the files that an earlier process left in it.
 
+use std::convert::Infallible;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -67,13 +68,21 @@ impl Loader {
             for (id, _) in self.catalog.memory.select(|file| file.stamp.is_none()) {
                 self.verify(&id);
             }
-            while let Some(id) = self.catalog.memory.next_wanted() {
+            let wanted: Vec<BlobId> = std::iter::from_fn(|| self.catalog.memory.next_wanted()).collect();
+            let load = |_: &mut [u8], at: u64| {
+                let id = wanted[at as usize];
                 match self.load(&id) {
                     Ok(()) | Err(StoreError::NotFound(_) | StoreError::Closed) => {}
                     Err(error) => {
                         tracing::warn!(blob = %id, %error, "cannot load a blob into the memory tier")
                     }
                 }
+                Ok::<_, Infallible>(())
+            };
+            if !wanted.is_empty() {
+                // A file is on one disk, and uses all cores.
+                let disks = self.shared.volumes.accepting().count().max(1);
+                let Ok(_) = parallel_map(wanted.len() as u64, disks, &self.hasher.buffers, &load);
             }
         }
     }

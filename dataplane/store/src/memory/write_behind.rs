@@ -3,6 +3,7 @@
 //! The disk copy of a pinned transfer follows its pieces, so the commit waits only for the slower of network and disk.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -39,6 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const CHANGING_DELAY_FACTOR: u32 = 60;
 /// Concurrent writes to one file, which keep the queue of a disk busy.
 const WRITE_THREADS: usize = 4;
+/// Files that are written at a time for each disk, so that the disk is not idle during a commit.
+const FILES_PER_DISK: usize = 2;
 
 /// A file on a disk that has some pieces of a blob.
 #[derive(Debug)]
@@ -167,11 +170,13 @@ impl WriteBehind {
         }
     }
 
-    fn write_due(&self, is_due: impl Fn(&BlobId, &MemoryFile) -> bool) {
+    fn write_due(&self, is_due: impl Fn(&BlobId, &MemoryFile) -> bool + Sync) {
         let may_try =
             |file: &MemoryFile| !file.is_copy && (!file.is_refused || file.since.elapsed() >= RETRY_DELAY);
-        for (id, _) in self.catalog.memory.select(may_try) {
-            if self.catalog.memory.get(&id).is_some_and(|file| is_due(&id, &file))
+        let ids = self.catalog.memory.select(may_try).into_iter().map(|(id, _)| id);
+        let is_due = |id: &BlobId| self.catalog.memory.get(id).is_some_and(|file| is_due(id, &file));
+        self.for_each_file(ids.filter(is_due).collect(), |id| {
+            if is_due(&id)
                 && let Err(error) = self.write(&id)
             {
                 tracing::warn!(blob = %id, %error, "a blob stays only in memory");
@@ -179,13 +184,26 @@ impl WriteBehind {
                     .memory
                     .update(&id, |file| (file.is_refused, file.since) = (true, Instant::now()));
             }
+        });
+    }
+
+    /// Works on enough files at a time to keep all disks busy.
+    fn for_each_file(&self, ids: Vec<BlobId>, work: impl Fn(BlobId) + Sync) {
+        let threads = FILES_PER_DISK * self.shared.volumes.accepting().count().max(1);
+        let job = |_: &mut [u8], at: u64| {
+            work(ids[at as usize]);
+            Ok::<_, Infallible>(())
+        };
+        if !ids.is_empty() {
+            let Ok(_) = parallel_map(ids.len() as u64, threads, &self.hasher.buffers, &job);
         }
     }
 
     fn follow_transfers(&self) {
-        for id in self.slots.ids(|_| true).into_iter().filter(|id| self.pins.protects(id)) {
+        let ids = self.slots.ids(|_| true).into_iter().filter(|id| self.is_pinned_transfer(id));
+        self.for_each_file(ids.collect(), |id| {
             let Some(staging) = self.slots.active(&id).filter(|staging| staging.is_size_confirmed()) else {
-                continue;
+                return;
             };
             // The commit repeats a failed attempt, and reports its error.
             if let Some(mapped) = staging.mapped().filter(|_| {
@@ -197,11 +215,14 @@ impl WriteBehind {
                 holes.iter().for_each(|index| _ = pieces.remove(index));
                 let _ = self.advance(&mut copy, mapped, pieces.iter());
             }
-        }
-        let is_needed = |id: &BlobId| self.slots.volume_of(id) == Some(MEMORY) && self.pins.protects(id);
-        self.copies
-            .lock()
-            .retain(|id, copy| Arc::strong_count(copy) > 1 || copy.lock().is_some() && is_needed(id));
+        });
+        self.copies.lock().retain(|id, copy| {
+            Arc::strong_count(copy) > 1 || copy.lock().is_some() && self.is_pinned_transfer(id)
+        });
+    }
+
+    fn is_pinned_transfer(&self, id: &BlobId) -> bool {
+        self.slots.volume_of(id) == Some(MEMORY) && self.pins.protects(id)
     }
 
     fn copy_of(&self, id: &BlobId) -> SharedCopy {

@@ -287,7 +287,7 @@ impl Planner {
         true
     }
 
-    fn locate(&self, node: &NodeId, blob: &BlobId) -> Option<(BlobSlot, SourceSlot)> {
+    pub(super) fn locate(&self, node: &NodeId, blob: &BlobId) -> Option<(BlobSlot, SourceSlot)> {
         self.blobs.slot_of(blob).zip(self.sources.slot_of(node))
     }
 }

@@ -19,19 +19,24 @@ use velo_object::{BlobId, NodeId, Outboard, PIECE_BYTES};
 use crate::action::{
     Action, BlobSpec, Counters, Known, Limits, Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
-use crate::blob::{BlobSlot, HaveMap, Holder, Phase};
+use crate::announcements::Pace;
+use crate::blob::{Blob, BlobSlot, HaveMap, Holder, Phase};
 use crate::blob_table::BlobTable;
 use crate::credit::Credit;
+use crate::devices::{DeviceId, DeviceShares};
 use crate::neighbours::Gateways;
 use crate::picker::{Pick, Picker};
 use crate::rate_limit::{RateLimiter, Rates};
 use crate::requests::{NO_SOURCE, Request, RequestKind, Requests};
+use crate::runs::{self, Run};
 use crate::source::{Source, SourceSlot, WindowLimits};
 use crate::source_table::SourceTable;
 use crate::throughput::Throughput;
 use crate::urgent::UrgentPieces;
 
 const MAX_HOLE_CHECKS: u32 = 32;
+/// Up to this number of sources, coordination costs too little to be worth saving.
+const FEW_SOURCES: usize = 6;
 
 /// Decides which piece to read next from which source. The crate documentation has the order of calls.
 #[derive(Debug)]
@@ -41,6 +46,9 @@ pub struct Planner {
     blobs: BlobTable,
     sources: SourceTable,
     requests: Requests,
+    devices: DeviceShares,
+    run: Option<Run>,
+    is_overloaded: bool,
     picker: Picker,
     urgent: UrgentPieces,
     limiter: RateLimiter,
@@ -68,6 +76,9 @@ impl Planner {
             blobs: BlobTable::default(),
             sources: SourceTable::new(window),
             requests: Requests::default(),
+            devices: DeviceShares::new(limits.bytes_in_flight),
+            run: None,
+            is_overloaded: false,
             picker: Picker::new(&local_node, seed),
             urgent: UrgentPieces::default(),
             limiter: RateLimiter::new(limits.rates),
@@ -94,6 +105,7 @@ impl Planner {
             return false;
         }
         let slot = self.blobs.insert(&spec, self.picker.random_for(&spec.blob), self.picker.epoch());
+        self.devices.add_blob(0);
         if self.blobs.unfinished() == 1 {
             self.next_tick_us = now;
         }
@@ -115,6 +127,55 @@ impl Planner {
             self.picker.invalidate_assignments();
             self.wake_holders(now, slot);
         }
+    }
+
+    /// Sets the device that a blob is written to. It is 0 at first.
+    pub fn set_device(&mut self, blob: &BlobId, device: DeviceId) {
+        if let Some(blob) = self.blobs.slot_of(blob).and_then(|slot| self.blobs.get_mut(slot)) {
+            self.devices.remove_blob(std::mem::replace(&mut blob.device, device));
+            self.devices.add_blob(device);
+        }
+    }
+
+    /// Replaces the devices that complete no writes. Their blobs get no reads.
+    pub fn set_stalled_devices(&mut self, devices: Vec<DeviceId>) {
+        self.devices.stalled = devices;
+    }
+
+    /// Sets whether this node's threads wait for processors. Seeds then get no reads that neighbours could serve.
+    pub fn set_overloaded(&mut self, is_overloaded: bool) {
+        self.is_overloaded = is_overloaded && self.sources.len() > FEW_SOURCES;
+    }
+
+    /// Whether this node is overloaded, and is part of a swarm.
+    pub fn is_overloaded(&self) -> bool {
+        self.is_overloaded
+    }
+
+    /// Whether no further read can start before one has ended, so that announcements can wait.
+    pub fn is_saturated(&self) -> bool {
+        !self.requests.is_empty() && !self.devices.allows_any()
+    }
+
+    /// Returns the pace for this node's announcements. If it is short of pieces, its neighbours probably are too.
+    pub fn pace(&self) -> Pace {
+        let is_supplied = self.requests.any_from_neighbours() && !self.urgent.has_readers();
+        match is_supplied && self.sources.len() > FEW_SOURCES {
+            true if self.is_overloaded => Pace::OVERLOADED,
+            true => Pace::SUPPLIED,
+            false => Pace::IMMEDIATE,
+        }
+    }
+
+    /// Whether a source has announced a piece.
+    pub fn source_has(&self, node: &NodeId, blob: &BlobId, index: u64) -> bool {
+        let holder = self.locate(node, blob).and_then(|(slot, source)| self.blobs.get(slot)?.holder(source));
+        holder.is_some_and(|holder| holder.has(index))
+    }
+
+    /// Whether an outstanding read brings its piece into this zone's swarm.
+    pub fn is_first_copy(&self, tag: Tag) -> bool {
+        self.requests.get(tag).is_none_or(|request| !request.is_from_neighbour)
     }
 
     /// Marks pieces that a reader is blocked on. The blob may be added later.
@@ -164,6 +225,7 @@ impl Planner {
     pub fn remove_blob(&mut self, now: u64, blob: &BlobId) {
         if let Some(slot) = self.blobs.slot_of(blob) {
             self.cancel_blob_requests(now, slot);
+            self.blobs.get(slot).inspect(|blob| self.devices.remove_blob(blob.device));
             self.blobs.remove(now, slot, &mut self.sources);
         }
     }
@@ -296,7 +358,7 @@ impl Planner {
             words[holder.source as usize] += holder.heap_words();
         }
         Usage {
-            bytes_in_flight: self.requests.bytes(),
+            bytes_in_flight: self.devices.total_bytes(),
             reads_per_source: self.sources.iter().map(|source| source.reads_in_flight).max().unwrap_or(0),
             sources: self.sources.len(),
             map_words_per_source: words.into_iter().max().unwrap_or(0),
@@ -339,8 +401,15 @@ impl Planner {
             .throughput
             .budget_bytes(self.urgent.has_readers(), self.limits.queued_us)
             .min(self.limits.bytes_in_flight);
-        if self.requests.bytes() > 0 && self.requests.bytes() + PIECE_BYTES > budget {
+        self.devices.budget_bytes = budget;
+        if !self.devices.allows_any() {
             return None;
+        }
+        if self.urgent.is_empty()
+            && !self.sources.any_preferred()
+            && let Some(action) = self.continue_run(now)
+        {
+            return Some(action);
         }
         loop {
             let source = self.sources.pick(now)?;
@@ -348,22 +417,46 @@ impl Planner {
                 self.credit.request(self.sources.route(source));
                 self.sources.get_mut(source)?.awaits_credit = true;
             } else if let Some((slot, pick)) = self.pick_for(now, source) {
+                if pick.kind == RequestKind::Piece && !self.blobs.is_seed(slot, source) {
+                    self.run = Some(Run::after(
+                        source,
+                        slot,
+                        pick.index,
+                        runs::length(self.throughput.bytes_per_s(), budget),
+                    ));
+                }
+
                 return self.start_request(now, slot, source, pick);
             }
-            // Any blobs left in its ready set are rate limited. The next tick reschedules the source.
+            // Any blobs left in its ready set are rate limited or lack buffers. The next tick reschedules the source.
             self.sources.unschedule(source);
         }
+    }
+
+    fn continue_run(&mut self, now: u64) -> Option<Action> {
+        let mut run = self.run.take()?;
+        let source = self.sources.get(run.source).filter(|source| self.sources.can_take_read(now, source))?;
+        let blob = self
+            .blobs
+            .get(run.slot)
+            .filter(|blob| self.limiter.allows(blob.sort_key) && self.devices.allows(blob.device))?;
+        let pick = Pick::piece(run.next_piece(now, blob, source)?, blob.pieces().size_bytes());
+        let action = self.start_request(now, run.slot, run.source, pick);
+        self.run = Some(run);
+        action
     }
 
     fn pick_for(&mut self, now: u64, source: SourceSlot) -> Option<(BlobSlot, Pick)> {
         let parallel_blobs =
             self.throughput.parallel_blobs(self.sources.get(source)?.rate).min(self.limits.writers);
-        let Self { blobs, sources, picker, urgent, limiter, .. } = self;
-        if let Some(picked) = urgent.pick(now, source, blobs, sources, picker, limiter) {
+        let Self { blobs, sources, picker, urgent, limiter, devices, .. } = self;
+        let may_read = |blob: &Blob| limiter.allows(blob.sort_key) && devices.allows(blob.device);
+        if let Some(picked) = urgent.pick(now, source, blobs, sources, picker, may_read) {
             return Some(picked);
         }
         loop {
-            let slot = sources.get(source)?.first_ready(limiter)?;
+            let has_room = |slot| blobs.get(slot).is_some_and(|blob| devices.allows(blob.device));
+            let slot = sources.get(source)?.first_ready(limiter, has_room)?;
             let slot = blobs.least_busy(sources.get(source)?, slot, parallel_blobs);
             let blob = blobs.get_mut(slot)?;
             match picker.pick(now, blob, source, sources) {
@@ -389,8 +482,22 @@ impl Planner {
             RequestKind::Piece => u64::from(piece_len()),
             RequestKind::Hole => 0,
         };
-        let request =
-            Request { slot, index, source, node, kind, size, bytes, started_us: now, arrived: false };
+        let is_from_neighbour = blob.holder(source).is_some_and(|holder| holder.is_puller)
+            && self.sources.get(source).is_some_and(Source::is_in_zone);
+        self.devices.take(blob.device, bytes);
+        let request = Request {
+            slot,
+            index,
+            source,
+            node,
+            kind,
+            size,
+            bytes,
+            started_us: now,
+            device: blob.device,
+            is_from_neighbour,
+            arrived: false,
+        };
         let tag = self.requests.insert(request);
         blob.first_read_pending |= kind == RequestKind::Outboard || blob.phase == Phase::Unsized;
         blob.in_flight += 1;
@@ -412,6 +519,7 @@ impl Planner {
     /// reported before.
     fn end_request(&mut self, now: u64, tag: Tag, delivered: bool) -> Option<Request> {
         let request = self.requests.remove(tag)?;
+        self.devices.release(request.device, request.bytes);
         if let Some(blob) = self.blobs.get_mut(request.slot) {
             blob.in_flight -= 1;
             if !delivered && !request.arrived {

@@ -78,7 +78,7 @@ impl Planner {
             Failure::Busy => {
                 self.counters.deferred += 1;
                 if let Some(source) = self.sources.get_mut(request.source) {
-                    source.mark_busy(now);
+                    source.mark_busy(now, self.throughput.zone_latency_us());
                 }
                 self.sources.reschedule(now, request.source);
             }

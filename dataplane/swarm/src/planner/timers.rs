@@ -16,6 +16,8 @@ const OUTBOARD_TIMEOUT_US: u64 = 2_000_000;
 const MAX_TIMEOUT_DOUBLINGS: u8 = 4;
 /// Minimum idle time of a seed before this node takes over other pullers' pieces.
 const MIN_TAKEOVER_US: u64 = 100_000;
+/// The factor for the waits of an overloaded node. Its neighbours probably run late too.
+const OVERLOAD_PATIENCE: u64 = 10;
 /// Maximum fallback quota granted at once for one seed.
 const MAX_FALLBACK_BURST: u32 = 64;
 /// Minimum age of a read that the end game duplicates. The age must also exceed [`LATE_FACTOR`] times the
@@ -34,16 +36,22 @@ impl Planner {
         self.expire_outboard_reads(now);
         let timeout_us = self.puller_timeout_us(now);
         self.detect_inactive_pullers(now, timeout_us);
-        if self.picker.lag.update(&mut self.sources) {
+        if self.picker.lag.update(self.is_overloaded, &mut self.sources) {
             self.picker.invalidate_assignments();
         }
         let expects_more =
             self.blobs.retry_blocked(now, self.picker.epoch(), !self.urgent.is_empty(), &mut self.sources);
-        self.take_over(now);
-        self.fall_back_to_seeds(now, timeout_us);
+        if !(self.is_overloaded && self.requests.any_from_neighbours()) {
+            self.take_over(now);
+            self.fall_back_to_seeds(now, timeout_us);
+        }
         if !expects_more && !self.sources.any_runnable() {
             self.end_game(now);
         }
+    }
+
+    fn patience(&self) -> u64 {
+        if self.is_overloaded { OVERLOAD_PATIENCE } else { 1 }
     }
 
     fn detect_stalls(&mut self, now: u64) {
@@ -120,7 +128,9 @@ impl Planner {
             |request: &&Request| request.awaits_piece() && self.blobs.is_seed(request.slot, request.source);
         let oldest_us =
             self.requests.iter().find(from_seed).map_or(0, |request| now.saturating_sub(request.started_us));
-        self.limits.puller_timeout_us.max(2 * oldest_us).max(3 * self.throughput.seed_latency_us())
+        (self.patience() * self.limits.puller_timeout_us)
+            .max(2 * oldest_us)
+            .max(3 * self.throughput.seed_latency_us())
     }
 
     fn detect_inactive_pullers(&mut self, now: u64, timeout_us: u64) {
@@ -135,10 +145,10 @@ impl Planner {
     /// Work stealing: once this node has its share from a seed, it also takes the pieces for which it ranks
     /// second, then third, and so on. Each step waits until recent deliveries should have been announced.
     fn take_over(&mut self, now: u64) {
-        let delay_us = MIN_TAKEOVER_US.max(4 * self.throughput.seed_latency_us());
+        let delay_us = (self.patience() * MIN_TAKEOVER_US).max(4 * self.throughput.seed_latency_us());
         let quick_us = MIN_TAKEOVER_US.min(4 * self.throughput.seed_latency_us());
         // A lagging node has enough to read from the other pullers.
-        let saturated = self.picker.lag.is_lagging() && self.requests.bytes() > 0;
+        let saturated = self.picker.lag.is_lagging() && self.devices.total_bytes() > 0;
         for slot in self.blobs.next_blocked() {
             let Some(blob) = self.blobs.get_mut(slot) else { continue };
             let allowed = self.picker.is_gateway(blob) && self.limiter.allows(blob.sort_key) && !saturated;
@@ -272,7 +282,9 @@ impl Planner {
     /// Returns the fastest other source for a late read, if a duplicate is allowed and promising.
     fn second_source(&self, now: u64, request: &Request) -> Option<SourceSlot> {
         let blob = self.blobs.get(request.slot)?;
-        if blob.phase != Phase::Open || self.requests.bytes() + request.bytes > self.limits.bytes_in_flight {
+        if blob.phase != Phase::Open
+            || self.devices.total_bytes() + request.bytes > self.limits.bytes_in_flight
+        {
             return None;
         }
         let waited_us = now.saturating_sub(request.started_us);

@@ -69,8 +69,59 @@ impl World {
             let after = if host.silent { READER_TIMEOUT.as_nanos() as u64 } else { LATENCY_NS };
             return self.push(self.now + after, Event::NoReply { node: node_index, host: host_index });
         }
-        let reply = host.board.get_or_insert_with(|| Board::new(self.rng.random())).handle(now, id, report);
+        let board = host.board.get_or_insert_with(|| Board::new(self.rng.random()));
+        board.subscribe(id);
+        let reply = board.handle(now, id, report);
+        if board.has_segment() && !std::mem::replace(&mut host.is_sending_segments, true) {
+            self.push(self.now + 2 * LATENCY_NS, Event::Segments(host_index));
+        }
         self.push(self.now + LATENCY_NS, Event::Reply { node: node_index, reply: Box::new(reply) });
+    }
+
+    pub(super) fn send_segments(&mut self, host_index: u32) {
+        let host = &mut self.nodes[host_index as usize];
+        let Some(board) = host.board.as_mut().filter(|_| host.alive) else { return };
+        let segments: Vec<_> = std::iter::from_fn(|| board.take_segment()).collect();
+        segments.iter().for_each(|(segment, _)| board.settle(segment));
+        let next_ns = self.now + board.segment_interval().as_nanos() as u64;
+        host.is_sending_segments = !segments.is_empty();
+        if host.is_sending_segments {
+            self.push(next_ns, Event::Segments(host_index));
+        }
+        for (segment, receivers) in segments {
+            for receiver in receivers {
+                let node_index = self.indexes[&receiver];
+                let node = &mut self.nodes[node_index as usize];
+                node.participant.add_segment(segment.clone());
+                if node.alive && node.report_due_ns.is_some() {
+                    self.apply_segments(node_index);
+                    self.poll_planner(node_index);
+                }
+            }
+        }
+    }
+
+    fn apply_segments(&mut self, node_index: u32) {
+        while let Some(reply) = self.nodes[node_index as usize].participant.next_relayed() {
+            self.apply_notes(node_index, &reply);
+        }
+    }
+
+    fn apply_notes(&mut self, node_index: u32, reply: &Reply<()>) {
+        let node = &mut self.nodes[node_index as usize];
+        node.participant.handle_reply(reply);
+        for note in &reply.notes {
+            match note {
+                Note::Joined(peer) => node.peers.add(*peer),
+                Note::Values(ranges, ()) => {
+                    node.planner.expect(self.now / 1000, &self.draft, ranges.iter().cloned().flatten());
+                }
+                Note::Attestation(..) => {}
+            }
+        }
+        for source in node.peers.take_sources() {
+            self.connect(node_index, self.indexes[&source]);
+        }
     }
 
     pub(super) fn replace_host(&mut self, node_index: u32, host: u32) {
@@ -84,27 +135,16 @@ impl World {
     }
 
     pub(super) fn handle_reply(&mut self, node_index: u32, reply: &Reply<()>) {
-        let node = &mut self.nodes[node_index as usize];
-        if !node.alive {
+        if !self.nodes[node_index as usize].alive {
             return;
         }
-        node.participant.handle_reply(reply);
-        for note in &reply.notes {
-            match note {
-                Note::Joined(peer) => node.peers.add(*peer),
-                Note::Values(ranges, ()) => {
-                    node.planner.expect(self.now / 1000, &self.draft, ranges.iter().cloned().flatten());
-                }
-                Note::Attestation(..) => {}
-            }
-        }
+        self.apply_notes(node_index, reply);
+        self.apply_segments(node_index);
+        let node = &mut self.nodes[node_index as usize];
         let missing: Vec<_> =
             reply.granted.iter().filter(|run| !node.have.contains_all((*run).clone())).collect();
         let due_ns = node.reported_ns + node.participant.intervals()[1].as_nanos() as u64;
         let goes_on = node.finished_ns.is_none() || node.participant.is_behind();
-        for source in node.peers.take_sources() {
-            self.connect(node_index, self.indexes[&source]);
-        }
         missing.into_iter().for_each(|run| self.start_run(node_index, run.clone()));
         self.poll_planner(node_index);
         if goes_on {

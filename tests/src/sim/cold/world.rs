@@ -39,6 +39,8 @@ pub(super) enum Event {
         node: u32,
         reply: Box<Reply<()>>,
     },
+    /// The host of the board sends its new notes through the relays.
+    Segments(u32),
     /// A report gets no reply.
     NoReply {
         node: u32,
@@ -91,6 +93,7 @@ pub(super) struct Node {
     pub(super) peers: Peers,
     /// The board, if this node has been its host.
     pub(super) board: Option<Board<()>>,
+    pub(super) is_sending_segments: bool,
     pub(super) reported_ns: u64,
     /// The time of the next report, or `None` while one is under way.
     pub(super) report_due_ns: Option<u64>,
@@ -152,6 +155,7 @@ impl World {
                 participant: Participant::default(),
                 peers: Peers::new(id),
                 board: None,
+                is_sending_segments: false,
                 reported_ns: 0,
                 report_due_ns: Some(rng.random_range(0..BEGIN_NS)),
                 reading: Vec::new(),
@@ -218,6 +222,7 @@ impl World {
             Event::ReportDue(node) => self.send_report(node),
             Event::Report { node, host, report } => self.handle_report(node, host, *report),
             Event::Reply { node, reply } => self.handle_reply(node, &reply),
+            Event::Segments(host) => self.send_segments(host),
             Event::NoReply { node, host } => self.replace_host(node, host),
             Event::Run { node, run, started_ns } => self.handle_run(node, run, started_ns),
             Event::Arrived(transfer) => self.arrived(transfer),

@@ -114,8 +114,8 @@ impl World {
             Fault::Lie(node) => {
                 self.nodes[node as usize].lies = true;
                 if self.nodes[node as usize].alive {
-                    let all = (0..self.scenario.units()).map(|unit| (unit, unit % 2 == 0)).collect();
-                    self.nodes[node as usize].new_pieces = all;
+                    let all = (0..self.scenario.units()).map(|unit| (unit, unit % 2 == 0));
+                    all.for_each(|piece| self.nodes[node as usize].announcements.push(piece, true));
                     self.announce(node);
                 }
             }
@@ -134,8 +134,7 @@ impl World {
         }
         (node.alive, node.silent) = (false, silent);
         node.epoch += 1;
-        node.subscribers.clear();
-        node.new_pieces.clear();
+        node.announcements = Default::default();
         self.unfinished -= usize::from(node.finished_ns.is_none());
         let sent_bytes = node.links.sent_bytes;
         let links = std::mem::replace(&mut node.links, Links { sent_bytes, ..Links::default() });
@@ -171,7 +170,7 @@ impl World {
         if !node.alive || !node.peers.remove(&peer) {
             return;
         }
-        node.subscribers.retain(|listener| *listener != peer);
+        node.announcements.unsubscribe(peer);
         node.planner.remove_source(now, &node_id(peer as usize));
         if node.finished_ns.is_none() {
             self.push(self.now + REDIAL_NS, Event::Session(node_index, peer));

@@ -109,6 +109,8 @@ pub(super) struct Links {
     pub(super) sent_at_ns: Option<u64>,
     pub(super) sends: Sends,
     pub(super) down_free_ns: u64,
+    /// The time at which the engine has handled all pieces so far.
+    pub(super) engine_free_ns: u64,
     pub(super) sent_bytes: u64,
 }
 

@@ -1,18 +1,19 @@
 //! A simulated node, which drives its planner like velod's engine but without threads.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};
 use velo_swarm::{
-    Action, Arrival, Blame, BlobSpec, Candidate, Have, Known, PieceRequest, Planner, SourceInfo, neighbours,
+    Action, Announcements, Arrival, Blame, BlobSpec, Candidate, Have, Known, Pace, PieceRequest, Planner,
+    SourceInfo, neighbours,
 };
 
 use super::network::{Links, OUTBOARD, Read, Response};
 use super::scenario::Scenario;
-use super::world::{Announcement, Event, Recipients, World, index_of, node_id};
+use super::world::{Announcement, Event, World, index_of, node_id};
 use crate::sim::heap::{self, Account};
 
 #[derive(Debug)]
@@ -24,8 +25,8 @@ pub(super) struct Node {
     /// Nodes with an open session.
     pub(super) peers: BTreeSet<u32>,
     /// Nodes that receive this node's announcements.
-    pub(super) subscribers: Vec<u32>,
-    pub(super) new_pieces: Vec<(u64, bool)>,
+    pub(super) announcements: Announcements<u32>,
+    is_announcement_scheduled: bool,
     /// Announcements that the planner has not processed yet, with their senders.
     unread: Vec<(u32, Announcement)>,
     /// Earliest time of the next announcement.
@@ -57,8 +58,8 @@ impl Node {
             have: if full { PieceSet::full(units) } else { PieceSet::new(units) },
             outboard: full,
             peers: BTreeSet::new(),
-            subscribers: Vec::new(),
-            new_pieces: Vec::new(),
+            announcements: Announcements::default(),
+            is_announcement_scheduled: false,
             unread: Vec::new(),
             next_announce_ns: 0,
             pulls: false,
@@ -94,16 +95,8 @@ impl World {
             Event::Sent(server) => self.sent(server),
             Event::Crossed(read) => self.receive(read),
             Event::Arrived(read) => self.arrived(read),
-            Event::Announcement { from, to: Recipients::One(to), announcement } => {
-                self.handle_announcement(from, to, &announcement)
-            }
-            Event::Announcement { from, to: Recipients::Zone(zone), announcement } => {
-                for node_index in 0..self.nodes[from as usize].subscribers.len() {
-                    let to = self.nodes[from as usize].subscribers[node_index];
-                    if self.scenario.nodes[to as usize].zone == zone {
-                        self.handle_announcement(from, to, &announcement);
-                    }
-                }
+            Event::Announcement { from, to, announcement } => {
+                to.into_iter().for_each(|to| self.handle_announcement(from, to, &announcement))
             }
             Event::Announce(node_index) => self.announce(node_index),
             Event::Wake(node_index) => {
@@ -164,7 +157,7 @@ impl World {
         self.nodes[b as usize].peers.insert(a);
         for (from, to) in [(a, b), (b, a)] {
             if self.nodes[from as usize].finished_ns.is_none() {
-                self.nodes[from as usize].subscribers.push(to);
+                self.nodes[from as usize].announcements.subscribe(to);
             }
             if self.nodes[to as usize].finished_ns.is_some() {
                 continue;
@@ -354,12 +347,14 @@ impl World {
             return self.stall(read);
         }
         let duration_ns = self.transmission_ns(read.bytes, self.scenario.nodes[read.reader as usize].down);
+        let engine_ns = self.transmission_ns(read.bytes, 1e9 / self.scenario.engine_s_per_gb);
         let near = self.distance(read.server, read.reader) <= 1;
         let latency = if near { 1000 * self.scenario.latency_us } else { 0 };
         let delay = self.delay(read.server, read.reader);
         let links = &mut self.nodes[read.reader as usize].links;
         links.down_free_ns = (links.down_free_ns + duration_ns).max(self.now + latency);
-        let arrival_ns = links.down_free_ns + delay;
+        links.engine_free_ns = links.engine_free_ns.max(links.down_free_ns) + engine_ns;
+        let arrival_ns = links.engine_free_ns + delay;
         self.push(arrival_ns, Event::Arrived(read));
     }
 
@@ -377,7 +372,7 @@ impl World {
         } else if node.plan(|planner| planner.handle_piece_read(now, read.tag, read.bytes)) == Arrival::Check
         {
             if self.is_good(read.server, index) {
-                self.store(read.reader, index);
+                self.store(read.reader, index, read.tag);
                 self.nodes[read.reader as usize].plan(|planner| planner.handle_verified(now, &blob, index));
             } else {
                 let blame = self.nodes[read.reader as usize].planner.handle_bad_piece(now, read.tag);
@@ -395,11 +390,16 @@ impl World {
         accepted
     }
 
-    fn store(&mut self, node_index: u32, index: u64) {
+    fn store(&mut self, node_index: u32, index: u64, tag: u64) {
         let node = &mut self.nodes[node_index as usize];
         assert!(node.have.insert(index), "verified twice");
-        node.new_pieces.push((index, false));
-        if node.new_pieces.len() == 1 {
+        node.announcements.push((index, false), node.planner.is_first_copy(tag));
+        self.schedule_announcement(node_index);
+    }
+
+    fn schedule_announcement(&mut self, node_index: u32) {
+        let node = &mut self.nodes[node_index as usize];
+        if node.announcements.is_pending() && !std::mem::replace(&mut node.is_announcement_scheduled, true) {
             let due = node.next_announce_ns.max(self.now);
             node.next_announce_ns = due + 1000 * self.scenario.announce_interval_us;
             self.push(due, Event::Announce(node_index));
@@ -407,29 +407,30 @@ impl World {
     }
 
     pub(super) fn announce(&mut self, from: u32) {
-        let announcement = Rc::new(std::mem::take(&mut self.nodes[from as usize].new_pieces));
-        if !self.lossy.is_empty() {
-            for to in self.nodes[from as usize].subscribers.clone() {
-                let latency = self.latency(from, to) + self.delay(from, to);
-                let to = Recipients::One(to);
+        let Node { planner, announcements, is_announcement_scheduled, .. } = &mut self.nodes[from as usize];
+        *is_announcement_scheduled = false;
+        // A larger unit has enough pieces to give every subscriber its turn.
+        let pace = if self.scenario.unit_bytes == PIECE_BYTES { planner.pace() } else { Pace::IMMEDIATE };
+        let has = |to: u32, index| planner.source_has(&node_id(to as usize), &self.blob, index);
+        // Messages of one length are equal.
+        let mut messages: BTreeMap<usize, (Announcement, Vec<u32>)> = BTreeMap::new();
+        announcements.send(self.now / 1000, pace, has, |to, pieces| {
+            messages.entry(pieces.len()).or_insert_with(|| (Rc::new(pieces.to_vec()), Vec::new())).1.push(to);
+        });
+        for (announcement, recipients) in messages.into_values() {
+            self.announcements += recipients.len() as u64;
+            let mut by_latency: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+            for to in recipients {
+                by_latency.entry(self.latency(from, to) + self.delay(from, to)).or_default().push(to);
+            }
+            for (latency, to) in by_latency {
                 self.push(
                     self.now + latency,
                     Event::Announcement { from, to, announcement: Rc::clone(&announcement) },
                 );
             }
-            return;
         }
-        let listeners = &self.nodes[from as usize].subscribers;
-        let zones: BTreeSet<u8> = listeners.iter().map(|to| self.scenario.nodes[*to as usize].zone).collect();
-        for zone in zones {
-            let near = zone == self.scenario.nodes[from as usize].zone;
-            let latency = 1000 * if near { self.scenario.latency_us } else { self.scenario.wan.latency_us };
-            let to = Recipients::Zone(zone);
-            self.push(
-                self.now + latency,
-                Event::Announcement { from, to, announcement: Rc::clone(&announcement) },
-            );
-        }
+        self.schedule_announcement(from);
     }
 
     fn handle_announcement(&mut self, from: u32, to: u32, announcement: &Announcement) {

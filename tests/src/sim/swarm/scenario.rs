@@ -54,6 +54,8 @@ pub struct Scenario {
     pub latency_us: u64,
     /// Maximum number of requested but unverified units per node.
     pub in_flight: u64,
+    /// The time of a node's serial engine for each received GB. The benchmark `coordination` measures it.
+    pub engine_s_per_gb: f64,
     /// The factor for the planner's timeouts. They are made for pieces, and a large unit on a slow link would
     /// exceed them.
     pub timeout_factor: u64,
@@ -82,8 +84,9 @@ impl Scenario {
             wan: Wan { rate: 10.0 * GBIT, latency_us: 30_000 },
             latency_us: 50,
             in_flight: 256,
+            engine_s_per_gb: 0.02,
             timeout_factor: 1,
-            announce_interval_us: 20_000,
+            announce_interval_us: velo_swarm::ANNOUNCE_INTERVAL_US,
             delay_us: 0,
             content: None,
             faults: Vec::new(),
@@ -146,15 +149,18 @@ impl Scenario {
         self.size_bytes.div_ceil(self.unit_bytes)
     }
 
-    /// Lower bound of the time for all healthy nodes, in seconds. The bottleneck is the seeders, a link
-    /// between zones, a downlink, or the sum of all uplinks.
+    /// Lower bound of the time for all healthy nodes, in seconds. The bottleneck is the seeders, the links
+    /// into a zone, a downlink, or the sum of all uplinks.
     pub fn bound_s(&self) -> f64 {
         let size = self.size_bytes as f64;
         let full = || self.nodes.iter().filter(|node| node.full);
         let pullers = || self.nodes.iter().filter(|node| !node.full && node.healthy);
         let source: f64 = full().map(|node| node.up).sum();
         let zones: BTreeSet<u8> = full().map(|node| node.zone).collect();
-        let wan = if pullers().any(|node| !zones.contains(&node.zone)) { size / self.wan.rate } else { 0.0 };
+        // A zone receives over one link from each other zone, and the seeders' zones send over as many.
+        let links = self.nodes.iter().map(|node| node.zone).collect::<BTreeSet<u8>>().len() - 1;
+        let is_crossing = pullers().any(|node| !zones.contains(&node.zone));
+        let wan = if is_crossing { size / (links as f64 * self.wan.rate) } else { 0.0 };
         let down = pullers().map(|node| size / node.down).fold(0.0, f64::max);
         let up: f64 = source + pullers().map(|node| node.up).sum::<f64>();
         (size / source).max(wan).max(down).max(size * pullers().count() as f64 / up)

@@ -19,14 +19,6 @@ const BEGIN_US: u64 = 20_000;
 
 pub(super) type Announcement = Rc<Vec<(u64, bool)>>;
 
-/// Recipients of an announcement.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Recipients {
-    /// All subscribers in a zone.
-    Zone(u8),
-    One(u32),
-}
-
 #[derive(Debug, Clone)]
 pub(super) enum Event {
     /// A node begins to pull.
@@ -42,7 +34,7 @@ pub(super) enum Event {
     /// A read is complete.
     Arrived(Read),
     /// An announcement of new pieces arrives.
-    Announcement { from: u32, to: Recipients, announcement: Announcement },
+    Announcement { from: u32, to: Vec<u32>, announcement: Announcement },
     /// A node announces its new pieces.
     Announce(u32),
     /// A planner's deadline.
@@ -92,6 +84,8 @@ pub struct Outcome {
     pub counters: Counters,
     /// Events that were simulated.
     pub events: u64,
+    /// Messages that announced pieces.
+    pub announcements: u64,
 }
 
 /// A swarm in virtual time.
@@ -100,6 +94,7 @@ pub struct World {
     pub(super) now: u64,
     queue: Queue<Event>,
     events: u64,
+    pub(super) announcements: u64,
     pub(super) rng: StdRng,
     pub(super) nodes: Vec<Node>,
     pub(super) wan_links: WanLinks,
@@ -156,6 +151,7 @@ impl World {
             now: 0,
             queue: Queue::default(),
             events: 0,
+            announcements: 0,
             unfinished: scenario.nodes.iter().filter(|node| !node.full).count(),
             wan_links: WanLinks::new(&scenario),
             blob: match &scenario.content {
@@ -257,6 +253,7 @@ impl World {
             peak_usage: self.peak_usage,
             counters,
             events: self.events,
+            announcements: self.announcements,
         }
     }
 }

@@ -10,7 +10,6 @@
 //! | `VELO_SOAK_SECONDS` | duration of all rounds together: 15 by default, 3 hours with `VELO_FULL` |
 //! | `VELO_SEED` | seed of the operations, the content and the faults. Their interleaving depends on the machine |
 
-mod cgroup;
 mod client;
 mod faults;
 mod journal;

@@ -7,10 +7,10 @@ use velo_tests::disk::Disk;
 use velo_tests::namespaces::Hub;
 use velo_tests::{Cluster, Node, Settings, skip, text};
 
-use super::cgroup::Cgroup;
 use super::faults::{self, Gate};
 use super::journal::Journal;
 use super::usage::status_field;
+use crate::cgroup::Cgroup;
 
 pub const NODES: usize = 3;
 /// The value of `dataplane.memory`.

@@ -23,6 +23,7 @@ use velo_socket::Client;
 
 use super::destination::open_regular_file;
 use super::in_place::{self, CompleteFile};
+use super::pages::charge_to_caller;
 use super::permissions::Permissions;
 use super::sink::SinkFile;
 use super::staging::Slot;
@@ -30,6 +31,8 @@ use super::{Destination, Keep, Request, SPARE_BYTES, fetch, naming, recognize, s
 
 /// Maximum number of files that are downloaded into the destination. The others pass through the store.
 const MAX_FILES: u64 = 1000;
+/// The number of existing files that are open for their comparison.
+const COMPARED_FILES: usize = 128;
 
 /// A planned file, and its path in the destination.
 type Target<'a> = (&'a PlannedFile, Vec<u8>);
@@ -84,23 +87,38 @@ impl Downloads {
         // The update reports the reason why a destination cannot be used.
         let Some((mut destination, targets)) = self.open(plan) else { return Ok(placement) };
         let is_in_place = self.keep.is_in_place() && in_place::is_possible(node, &destination);
-        let (mut velod, mut missing) = (node.velod()?, Vec::new());
-        for (planned, path) in targets {
-            let id = planned.id.as_deref().map(parse_id).transpose()?;
-            if id.map_or(Ok(false), |id| fetch::all_local(&mut velod, [id]))? {
-                continue;
+        let mut velod = node.velod()?;
+        let mut missing = Vec::new();
+        for batch in targets.chunks(COMPARED_FILES) {
+            let mut candidates = Vec::new();
+            for (planned, path) in batch {
+                let id = planned.id.as_deref().map(parse_id).transpose()?;
+                if id.map_or(Ok(false), |id| fetch::all_local(&mut velod, [id]))? {
+                    continue;
+                }
+                let existing = open_regular_file(destination.fd(), path).filter(|(_, stat)| {
+                    stat.st_size as u64 == planned.size_bytes && stat.st_mode & 0o100 == 0
+                });
+                candidates.extend(existing.map(|(fd, _)| recognize::Candidate {
+                    file: fd.into(),
+                    id,
+                    planned,
+                }));
+                missing.push((*planned, path.clone()));
             }
-            let existing = open_regular_file(destination.fd(), &path)
-                .filter(|(_, stat)| stat.st_size as u64 == planned.size_bytes && stat.st_mode & 0o100 == 0);
-            if let Some(file) = existing.map(|(fd, _)| File::from(fd))
-                && let Some(blob) = recognize::identify(&file, id, planned, interrupt, progress)?
-                && self.add_to_node(node, &mut velod, (blob, &file), is_in_place).is_ok()
+            for (candidate, blob) in
+                candidates.iter().zip(recognize::identify(&candidates, interrupt, progress)?)
             {
-                placement.present.insert(planned.path.clone(), blob.to_string());
-            } else if planned.size_bytes > PIECE_BYTES {
-                missing.push((planned, path));
+                if let Some(blob) = blob
+                    && self.add_to_node(node, &mut velod, (blob, &candidate.file), is_in_place).is_ok()
+                {
+                    placement.present.insert(candidate.planned.path.clone(), blob.to_string());
+                }
             }
         }
+        missing.retain(|(planned, _)| {
+            planned.size_bytes > PIECE_BYTES && !placement.present.contains_key(&planned.path)
+        });
         if is_in_place || self.keep == Keep::Nothing {
             self.offer(&mut velod, &mut destination, missing)?;
             placement.sinks = self.by_path.iter().map(|(path, _)| path.clone()).collect();
@@ -192,6 +210,10 @@ impl Downloads {
         if needed_bytes <= destination.free_bytes()? {
             // velod refuses a file if another command downloads the same content.
             opened.retain(|(key, _, temporary)| velod.offer_sink(*key, temporary.file.as_fd()).is_ok());
+            // A file that another node has gets its own sink later.
+            for (_, planned, temporary) in opened.iter().filter(|(_, planned, _)| planned.id.is_none()) {
+                charge_to_caller(velod, &temporary.file, planned.size_bytes);
+            }
             self.by_path
                 .extend(opened.into_iter().map(|(_, planned, temporary)| (planned.path.clone(), temporary)));
         }
@@ -254,7 +276,7 @@ fn allocated_bytes(temporary: &SinkFile) -> u64 {
     temporary.file.metadata().map_or(0, |metadata| metadata.blocks() * 512)
 }
 
-/// Whether velod has begun a download into the file. It sets the size first.
+/// Whether the file has got its size, for a download or for its pages.
 fn was_used(temporary: &SinkFile) -> bool {
     temporary.file.metadata().is_ok_and(|metadata| metadata.len() > 0)
 }

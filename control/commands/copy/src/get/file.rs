@@ -65,6 +65,7 @@ impl Get<'_> {
             if keep == Keep::Nothing || !via_store {
                 space_check?;
                 let sinks = [file.open_sink(None)?.or_download(self.take_download(&id.blob))];
+                super::pages::charge_to_caller(velod, sinks[0].file(), size.unwrap_or(0));
                 traffic.merge(&sink::pull(self.node, velod, &sinks, self.limits, self.progress)?);
                 if request.checksum {
                     sinks[0].verify(self.limits.interrupt)?;

@@ -16,8 +16,6 @@ use super::Downloads;
 use super::hub_cache::{explicit_token, stored_token};
 pub use super::naming::is_url;
 
-/// Interval of the progress, in milliseconds. The end of an import is reported at once.
-const POLL: WaitQuery = WaitQuery { wait_ms: 100 };
 /// Maximum number of unreadable files that are listed.
 const MAX_LISTED: usize = 20;
 
@@ -137,6 +135,8 @@ fn run_import(
     let mode = ImportQuery { placed: downloads.is_some(), ..ImportQuery::default() };
     let mut view = control.send(routes::StartImport::request(&mode, request))?;
     progress.phase("reading");
+    // The end of an import is reported at once.
+    let poll = WaitQuery { wait_ms: velo_context::job::progress_interval(node).as_millis() as u16 };
     let mut wait_reported = false;
     loop {
         progress.total(view.total_bytes);
@@ -182,7 +182,7 @@ fn run_import(
             let _ = control.send(routes::CancelImport::request(view.import));
             return Err(Failure::interrupted());
         }
-        view = control.send(routes::GetImport::request(view.import, &POLL))?;
+        view = control.send(routes::GetImport::request(view.import, &poll))?;
     }
 }
 

@@ -23,6 +23,7 @@ mod in_place;
 mod keep;
 mod local;
 pub mod naming;
+mod pages;
 mod permissions;
 mod pinned;
 mod place;

@@ -1,5 +1,6 @@
 //! Decides whether an existing file is the one that an import is about to download.
 
+use std::convert::Infallible;
 use std::fs::File;
 use std::io::Read as _;
 
@@ -9,6 +10,7 @@ use velo_api::PlannedFile;
 use velo_context::interrupt::Interrupt;
 use velo_context::progress::Progress;
 use velo_files::Version;
+use velo_files::cores::{Buffers, parallel_map};
 use velo_object::{BlobId, PIECE_BYTES};
 
 use super::threads;
@@ -47,24 +49,45 @@ impl Hasher {
     }
 }
 
-/// Returns the id of `file` if it is `id`, or else has the planned digest. An unreadable file has neither.
+/// An existing file that has the planned size.
+pub struct Candidate<'a> {
+    pub file: File,
+    pub id: Option<BlobId>,
+    pub planned: &'a PlannedFile,
+}
+
+/// Returns the id of each file that has its planned id, or else the planned digest. An unreadable file has neither. A
+/// digest takes only one core, so the files are hashed together.
 pub fn identify(
-    file: &File,
-    id: Option<BlobId>,
-    planned: &PlannedFile,
+    files: &[Candidate<'_>],
     interrupt: &Interrupt,
     progress: &mut Progress,
-) -> anyhow::Result<Option<BlobId>> {
+) -> anyhow::Result<Vec<Option<BlobId>>> {
+    if files.is_empty() {
+        return Ok(Vec::new());
+    }
     progress.phase("comparing");
-    progress.total(planned.size_bytes);
-    progress.run_with_progress(interrupt, |step| match id {
-        Some(id) => {
-            let blob =
-                Version::open_and_hash(file.try_clone().ok()?, threads(), step).ok()?.sized_blob().blob;
-            (blob == id).then_some(blob)
-        }
-        None => by_digest(file, planned.digest.as_deref()?, planned.size_bytes, step),
-    })
+    progress.total(files.iter().map(|candidate| candidate.planned.size_bytes).sum());
+    let largest_bytes = files.iter().map(|candidate| candidate.planned.size_bytes).max().unwrap_or(0);
+    let threads_each = threads()
+        .div_ceil(files.iter().filter(|candidate| candidate.planned.size_bytes >= largest_bytes / 2).count());
+    let Ok(mut ids) = progress.run_with_progress(interrupt, |step| {
+        let identify = |Candidate { file, id, planned }: &Candidate<'_>| match id {
+            Some(id) => {
+                let blob = Version::open_and_hash(file.try_clone().ok()?, threads_each, step)
+                    .ok()?
+                    .sized_blob()
+                    .blob;
+                (blob == *id).then_some(blob)
+            }
+            None => by_digest(file, planned.digest.as_deref()?, planned.size_bytes, step),
+        };
+        parallel_map(files.len() as u64, threads(), &Buffers::default(), &|_, at| {
+            Ok::<_, Infallible>(identify(&files[at as usize]))
+        })
+    })?;
+    ids.sort_unstable();
+    Ok(ids.into_iter().map(|(_, id)| id).collect())
 }
 
 fn by_digest(mut file: &File, digest: &str, size_bytes: u64, step: &dyn Fn(u64) -> bool) -> Option<BlobId> {

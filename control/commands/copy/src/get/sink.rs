@@ -20,6 +20,7 @@ use super::copy::verify;
 use super::destination::move_over;
 use super::fetch::{self, Traffic};
 use super::in_place::CompleteFile;
+use super::pages::charge_to_caller;
 use super::permissions::Permissions;
 use super::place::set_mtime;
 use super::source::Content;
@@ -163,6 +164,13 @@ impl<'a> Job<'a> {
 
     /// Passes the descriptors to velod, and hands the job over to the fetch service.
     pub fn start(&self, node: &Node, velod: &mut Client, limits: Limits<'_>) -> anyhow::Result<JobId> {
+        for sink in self.sinks {
+            let size_bytes = match sink.size_bytes {
+                None if self.is_local => velod.stat_one(sink.blob)?.and_then(|stat| stat.size_bytes),
+                known => known,
+            };
+            charge_to_caller(velod, sink.file(), size_bytes.unwrap_or(0));
+        }
         let (roots, sizes) = self.roots.iter().copied().unzip();
         let (tables_only, priority) = (self.tables_only, limits.priority);
         let sinks = self.sinks.iter().map(|sink| (sink.blob, sink.file().as_fd())).collect();

@@ -14,11 +14,14 @@ use std::time::{Duration, Instant};
 use rangemap::RangeMap;
 use velo_object::{Failure, NodeId};
 
-use super::{Capacity, End, MAX_NOTE_PIECES, MAX_NOTES, Note, PieceRanges, Reply, Report};
+use super::segments::Segments;
+use super::{Capacity, End, MAX_NOTE_PIECES, MAX_NOTES, Note, PieceRanges, Reply, Report, Segment};
 use crate::signed::Signed;
 
 /// Time without a report after which a participant loses its runs.
 pub const PARTICIPANT_TIMEOUT: Duration = Duration::from_secs(3);
+const SEGMENT_TIME_PER_PARTICIPANT: Duration = Duration::from_millis(4);
+const MAX_SEGMENT_INTERVAL: Duration = Duration::from_millis(100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A run is slow after this multiple of the time that another participant needs, and after [`MIN_SLOW_TIME`].
 const SLOW_FACTOR: u32 = 5;
@@ -55,6 +58,7 @@ struct Member {
 pub struct Board<S = Signed> {
     epoch: u64,
     log: Vec<Note<S>>,
+    segments: Segments,
     joined: HashSet<NodeId>,
     attested: HashSet<NodeId>,
     /// The pieces whose values are in the log.
@@ -84,6 +88,7 @@ impl<S: Clone> Board<S> {
         Self {
             epoch: epoch.max(1),
             log: Vec::new(),
+            segments: Segments::default(),
             joined: HashSet::new(),
             attested: HashSet::new(),
             known: PieceRanges::new(),
@@ -100,6 +105,43 @@ impl<S: Clone> Board<S> {
             probes: 0,
             expired_at: None,
         }
+    }
+
+    /// Records that the participant whose report follows accepts segments.
+    pub fn subscribe(&mut self, node: NodeId) {
+        if self.mapping.is_none() {
+            self.segments.subscribe(node, self.log.len());
+        }
+    }
+
+    /// Whether [`Self::take_segment`] would return one.
+    pub fn has_segment(&self) -> bool {
+        self.segments.is_due(self.log.len(), self.mapping.is_some())
+    }
+
+    /// Returns the next segment and its receivers. Its delivery must end with [`Self::settle`].
+    pub fn take_segment(&mut self) -> Option<(Segment<S>, Vec<NodeId>)> {
+        let notes = self.has_segment().then(|| self.segments.take(self.log.len(), self.mapping.is_some()))?;
+        let mapping = self.mapping.clone().filter(|_| notes.end == self.log.len());
+        let segment = Segment {
+            epoch: self.epoch,
+            first: notes.start as u64,
+            notes: self.log[notes].to_vec(),
+            mapping,
+        };
+        Some((segment, self.segments.subscribers()))
+    }
+
+    /// Ends the delivery of a segment. A participant that has missed it gets its notes with the next reply.
+    pub fn settle(&mut self, segment: &Segment<S>) {
+        if segment.epoch == self.epoch {
+            self.segments.settle(segment.first as usize + segment.notes.len());
+        }
+    }
+
+    /// Returns the time for which notes are collected for the next segment.
+    pub fn segment_interval(&self) -> Duration {
+        (SEGMENT_TIME_PER_PARTICIPANT * self.members.len() as u32).min(MAX_SEGMENT_INTERVAL)
     }
 
     /// Handles a participant's report.
@@ -142,7 +184,9 @@ impl<S: Clone> Board<S> {
         self.verifier.take_if(|verifier| *verifier == node && !report.wants_all);
         reply.is_verifier = report.wants_all && *self.verifier.get_or_insert(node) == node;
         let received = if report.epoch == self.epoch { report.received as usize } else { 0 };
-        let rest = self.log.get(received..).unwrap_or_default();
+        let end =
+            self.segments.reply_limit(&node).filter(|_| self.mapping.is_none()).unwrap_or(self.log.len());
+        let rest = self.log.get(received..end).unwrap_or_default();
         (reply.notes, reply.has_more) =
             (rest.iter().take(MAX_NOTES).cloned().collect(), rest.len() > MAX_NOTES);
         Reply { participants: self.members.len() as u32, ..reply }
@@ -178,6 +222,7 @@ impl<S: Clone> Board<S> {
         for node in silent {
             self.update_runs(now, node, &[]);
             self.members.remove(&node);
+            self.segments.unsubscribe(&node);
             self.verifier.take_if(|verifier| *verifier == node);
         }
         for (at, _, run) in &mut self.repairs {

@@ -9,8 +9,10 @@
 
 mod board;
 mod claims;
+mod detour;
 mod participant;
 mod peers;
+mod segments;
 #[cfg(test)]
 mod tests;
 
@@ -103,16 +105,20 @@ pub struct Report<S = Signed> {
     pub end: Option<End<S>>,
 }
 
+fn are_valid(ranges: &[Range<u64>]) -> bool {
+    let is_valid = |range: &Range<u64>| range.start < range.end && range.end <= MAX_BLOB_BYTES / PIECE_BYTES;
+    ranges.len() <= MAX_RANGES && ranges.iter().all(is_valid)
+}
+
+fn are_valid_notes<S>(notes: &[Note<S>]) -> bool {
+    notes.len() <= MAX_NOTES
+        && notes.iter().all(|note| !matches!(note, Note::Values(ranges, _) if !are_valid(ranges)))
+}
+
 impl<S> Report<S> {
     fn within_limits(&self) -> bool {
-        let are_valid = |ranges: &Vec<Range<u64>>| {
-            let is_valid =
-                |range: &Range<u64>| range.start < range.end && range.end <= MAX_BLOB_BYTES / PIECE_BYTES;
-            ranges.len() <= MAX_RANGES && ranges.iter().all(is_valid)
-        };
-        self.notes.len() <= MAX_NOTES
-            && [&self.reading, &self.wanted, &self.lost].into_iter().all(are_valid)
-            && self.notes.iter().all(|note| !matches!(note, Note::Values(ranges, _) if !are_valid(ranges)))
+        are_valid_notes(&self.notes)
+            && [&self.reading, &self.wanted, &self.lost].into_iter().all(|ranges| are_valid(ranges))
     }
 }
 
@@ -135,6 +141,19 @@ pub struct Reply<S = Signed> {
     pub is_first: bool,
     /// The result, if there is one.
     pub end: Option<End<S>>,
+}
+
+/// Consecutive notes of a board's log, which relays pass to its participants.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Segment<S = Signed> {
+    /// The board's epoch.
+    pub epoch: u64,
+    /// The position of the first note in the log.
+    pub first: u64,
+    /// The notes.
+    pub notes: Vec<Note<S>>,
+    /// The mapping of the complete file, if the log ends here.
+    pub mapping: Option<S>,
 }
 
 /// The state of a claimed file.
@@ -197,6 +216,8 @@ pub enum DownloadRequest {
     },
     /// Has the callee download a file that the caller cannot, and polls it. `PeerResponse::Fetching`.
     Delegate(SourceFile, Option<String>),
+    /// Delivers notes of a draft, since 0.17.0. `PeerResponse::Done`.
+    Notes(Key, Box<Segment>),
 }
 
 /// The response to a [`DownloadRequest`].
@@ -219,6 +240,7 @@ impl DownloadRequest {
     pub fn within_limits(&self) -> bool {
         match self {
             Self::Report(_, report) => report.within_limits(),
+            Self::Notes(_, segment) => are_valid_notes(&segment.notes),
             Self::Claim(Claim { keys, .. }) | Self::Find(keys) => keys.len() <= MAX_IDS,
             Self::Release(_, files) => files.len() <= MAX_IDS,
             Self::Store(mappings) => mappings.len() <= MAX_IDS,

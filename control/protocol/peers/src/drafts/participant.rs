@@ -1,12 +1,14 @@
 //! One node's part in a joint download: its reports to the board, and their timing.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use velo_object::PieceSet;
 
-use super::{End, MAX_NOTES, MAX_RANGES, Note, PieceRanges, Reply, Report};
+use super::detour::{Detour, first_pieces};
+use super::{End, MAX_NOTES, MAX_RANGES, Note, PieceRanges, Reply, Report, Segment};
 use crate::signed::Signed;
 
 /// The time between two reports for each participant, so that a board gets at most 1,000 reports a second.
@@ -14,6 +16,15 @@ const INTERVAL_PER_PARTICIPANT: Duration = Duration::from_millis(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval of a participant that has nothing new to report.
 const IDLE_INTERVAL: Duration = Duration::from_millis(20);
+/// The factor for the interval of a participant that gets segments, and reports only to ask for runs.
+const ASKING_FACTOR: u32 = 16;
+/// The number of segments that wait for an earlier one.
+const MAX_EARLY_SEGMENTS: usize = 64;
+/// Pieces are not lost within this many round trips to the board, which are long while processors are short.
+const LOST_ROUND_TRIPS: u32 = 30;
+/// The number of lost pieces doubles within this many round trips. The peers may only be waiting for a processor.
+const DOUBLING_ROUND_TRIPS: u32 = 8;
+
 /// Time without a piece from peers after which the missing ones count as lost: if no source has them, and otherwise.
 const LOST_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
@@ -62,6 +73,13 @@ pub struct Participant<S = Signed> {
     /// The number of pieces from peers, and the time since which the next one is awaited.
     from_peers: u64,
     waiting_since: Option<Instant>,
+    detour: Detour,
+    round_trip: Duration,
+    /// The segments that are not applied yet, by their position.
+    segments: BTreeMap<u64, Segment<S>>,
+    gets_segments: bool,
+    /// Whether the last report has asked for runs.
+    is_asking: bool,
 }
 
 impl<S> Default for Participant<S> {
@@ -79,6 +97,11 @@ impl<S> Default for Participant<S> {
             piece_time: None,
             from_peers: 0,
             waiting_since: None,
+            detour: Detour::default(),
+            round_trip: Duration::ZERO,
+            segments: BTreeMap::new(),
+            gets_segments: false,
+            is_asking: false,
         }
     }
 }
@@ -109,7 +132,8 @@ impl<S: Clone> Participant<S> {
         self.piece_time = Some(self.piece_time.map_or(piece_time, |earlier| (earlier * 3 + piece_time) / 4));
     }
 
-    /// Returns the wanted pieces that peers should have delivered by now. `from_peers` counts those that they have.
+    /// Returns the wanted pieces that peers should have delivered by now, or that the server delivers much faster.
+    /// `from_peers` counts those that they have.
     pub fn lost(
         &mut self,
         now: Instant,
@@ -122,15 +146,52 @@ impl<S: Clone> Participant<S> {
         let arrived: Vec<u64> =
             self.awaited.intersection(wanted).flatten().filter(|index| have.contains(*index)).collect();
         arrived.into_iter().for_each(|index| self.awaited.remove(index..index + 1));
-        let mut missing = self.awaited.intersection(wanted).peekable();
-        if has_progress || missing.peek().is_none() {
-            return Vec::new();
+        let missing: PieceRanges = self.awaited.intersection(wanted).collect();
+        let mut lost = self.detour.update(now, &missing, have.count(), self.participants);
+        if !has_progress && !missing.is_empty() {
+            let waited = now.duration_since(*self.waiting_since.insert(since.unwrap_or(now)));
+            let patience = (self.round_trip * LOST_ROUND_TRIPS)
+                .clamp(LOST_AFTER[usize::from(source == Source::Found)], LOST_AFTER[1]);
+            if source == Source::None {
+                lost = missing.into_iter().collect();
+            } else if let Some(overdue) = waited.checked_sub(patience) {
+                let doublings =
+                    overdue.as_micros().checked_div((self.round_trip * DOUBLING_ROUND_TRIPS).as_micros());
+                lost = first_pieces(&missing, 1 << doublings.unwrap_or(u128::MAX).min(32)).collect();
+            }
         }
-        let waited = now.duration_since(*self.waiting_since.insert(since.unwrap_or(now)));
-        if source != Source::None && waited < LOST_AFTER[usize::from(source == Source::Found)] {
-            return Vec::new();
+        lost.truncate(MAX_RANGES);
+        self.is_asking |= !lost.is_empty();
+        lost
+    }
+
+    /// Records the time between a report and its reply.
+    pub fn record_round_trip(&mut self, time: Duration) {
+        self.round_trip = (self.round_trip * 3 + time) / 4;
+    }
+
+    /// Accepts a segment of the board's log. No report may be waiting for its reply.
+    pub fn add_segment(&mut self, segment: Segment<S>) {
+        if segment.epoch == self.epoch && self.segments.len() < MAX_EARLY_SEGMENTS {
+            self.segments.insert(segment.first, segment);
         }
-        missing.take(MAX_RANGES).collect()
+    }
+
+    /// Returns the next relayed notes in the form of a reply, for [`Self::handle_reply`].
+    pub fn next_relayed(&mut self) -> Option<Reply<S>> {
+        let Segment { epoch, first, notes, mapping } =
+            self.segments.first_entry().filter(|entry| *entry.key() <= self.received)?.remove();
+        self.gets_segments = true;
+        Some(Reply {
+            epoch,
+            notes: notes.into_iter().skip((self.received - first) as usize).collect(),
+            has_more: self.has_more && mapping.is_none(),
+            granted: Vec::new(),
+            participants: self.participants,
+            is_verifier: false,
+            is_first: false,
+            end: mapping.map(End::Mapped),
+        })
     }
 
     /// Builds a report without lost pieces and without an end.
@@ -142,6 +203,7 @@ impl<S: Clone> Participant<S> {
     ) -> Report<S> {
         self.in_report = self.unsent.len().min(MAX_NOTES);
         let is_complete = self.in_report == self.unsent.len();
+        self.is_asking = capacity.runs > 0 && wanted.iter().any(|range| !self.knows(range));
         let unknown = wanted.iter().filter(|range| !self.knows(range));
         Report {
             epoch: self.epoch,
@@ -167,6 +229,8 @@ impl<S: Clone> Participant<S> {
             self.unsent.drain(..std::mem::take(&mut self.in_report));
         } else {
             (self.unsent, self.received) = ((0..self.notes.len()).collect(), 0);
+            self.segments.clear();
+            self.gets_segments = false;
         }
         (self.epoch, self.participants, self.has_more) = (reply.epoch, reply.participants, reply.has_more);
         self.received += reply.notes.len() as u64;
@@ -187,6 +251,11 @@ impl<S: Clone> Participant<S> {
     /// Returns the least time until the next report, and the time until it if nothing happens.
     pub fn intervals(&self) -> [Duration; 2] {
         let interval = (INTERVAL_PER_PARTICIPANT * self.participants).min(MAX_INTERVAL);
-        if self.is_behind() { [Duration::ZERO; 2] } else { [interval, interval.max(IDLE_INTERVAL)] }
+        let idle = match self.gets_segments {
+            true if self.is_asking => (interval * ASKING_FACTOR).min(MAX_INTERVAL),
+            true => MAX_INTERVAL,
+            false => interval.max(IDLE_INTERVAL),
+        };
+        if self.is_behind() { [Duration::ZERO; 2] } else { [interval, idle] }
     }
 }

@@ -35,6 +35,12 @@ impl Peers {
         self.all.is_empty()
     }
 
+    /// Returns this node's position in an order of the participants on which all agree.
+    pub fn rank(&self, key: &[u8; 32]) -> usize {
+        let ranked = rank_readers(key, self.all.iter().copied().chain([self.local]).collect());
+        ranked.into_iter().take_while(|node| *node != self.local).count()
+    }
+
     /// Returns the nodes that have become sources since the last call. Their total grows with the logarithm of the
     /// number of participants.
     pub fn take_sources(&mut self) -> Vec<NodeId> {

@@ -199,3 +199,48 @@ fn a_claim_holds_while_it_is_renewed_and_makes_progress() {
     assert_eq!(claims.claim(now, node(4), &claim), [Turn::Mapped(9)]);
     assert_eq!(claims.claim(now, node(4), &Claim { ignores_mappings: true, ..claim }), [Turn::Granted]);
 }
+
+#[test]
+fn subscribers_get_values_from_segments_and_missed_ones_from_the_board() {
+    let now = Instant::now();
+    let mut board = Board::new(7);
+    let mut readers: Vec<Reader> = (0..20).map(Reader::new).collect();
+    for reader in &mut readers {
+        board.subscribe(node(reader.number));
+        reader.report(&mut board, now);
+    }
+    let [first, reached, missed, ..] = &mut readers[..] else { unreachable!() };
+    first.finish_runs();
+    first.report(&mut board, now);
+    reached.report(&mut board, now);
+    assert!(!reached.participant.knows(&(0..8)), "the board has sent the values itself");
+
+    let (segment, receivers) = board.take_segment().unwrap();
+    assert_eq!(receivers.len(), 20);
+    // A repeated segment changes nothing.
+    for _ in 0..2 {
+        reached.participant.add_segment(segment.clone());
+        let reply = reached.participant.next_relayed().unwrap();
+        reached.participant.handle_reply(&reply);
+    }
+    assert!(reached.participant.knows(&(0..8)));
+
+    board.settle(&segment);
+    assert!(reached.report(&mut board, now).notes.is_empty());
+    missed.report(&mut board, now);
+    assert!(missed.participant.knows(&(0..8)));
+}
+
+#[test]
+fn a_participant_with_long_round_trips_gives_up_on_its_peers_gradually() {
+    let start = Instant::now();
+    let all: PieceRanges = std::iter::once(0..PIECES).collect();
+    let mut participant = Participant::default();
+    participant.publish(Note::Values(all.iter().cloned().collect(), ()));
+    (0..50).for_each(|_| participant.record_round_trip(Duration::from_millis(250)));
+    let counts = [0, 9, 11, 15, 30].map(|second| {
+        let now = start + Duration::from_secs(second);
+        participant.lost(now, &all, (&PieceSet::default(), 0), Source::Found).into_iter().flatten().count()
+    });
+    assert_eq!(counts, [0, 0, 1, 4, PIECES as usize]);
+}

@@ -85,7 +85,7 @@ impl Admission {
         loop {
             tokio::select! {
                 () = self.cluster.revocations_diverged.notified() => {}
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                () = velo_runtime::tick(CHECK_INTERVAL) => {}
             }
             self.merge_revocations().await;
             self.share_tokens().await;

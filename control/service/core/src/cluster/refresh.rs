@@ -66,7 +66,7 @@ impl Cluster {
                     Err(error) => tracing::debug!(%error, "cannot save the departed members; retrying"),
                 }
             }
-            tokio::time::sleep(ABSENCE_CHECK_INTERVAL).await;
+            velo_runtime::tick(ABSENCE_CHECK_INTERVAL).await;
         }
     }
 
@@ -91,7 +91,7 @@ impl Cluster {
     /// Keeps the advertised addresses up to date.
     pub(crate) async fn refresh_addresses_loop(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+            velo_runtime::tick(ADDRESS_CHECK_INTERVAL).await;
             self.refresh_addresses().await;
         }
     }

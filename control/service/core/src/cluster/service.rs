@@ -16,6 +16,7 @@ use velo_authority::identity::Identity;
 use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_peers::membership::{
     Absences, CheckedMember, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry, Tenure,
 };
@@ -387,6 +388,11 @@ impl Cluster {
     /// Returns a node's display name, or an empty string.
     pub fn name_of(&self, node: &NodeId) -> String {
         self.roster().get(node).map(|entry| entry.member.record.name.clone()).unwrap_or_default()
+    }
+
+    /// Whether a member is known to run this release or a later one.
+    pub fn runs_at_least(&self, node: &NodeId, release: Release) -> bool {
+        self.roster().get(node).is_some_and(|entry| entry.member.record.runs_at_least(release))
     }
 
     /// Returns a node's name, id and address for a message.

@@ -34,6 +34,8 @@ pub enum Purpose {
     Pull,
     /// Continuing a fetch.
     ContinuePull,
+    /// Continuing a fetch that has enough sources. Only the index is asked, so the responses have no holdings.
+    RenewPull,
     /// Listing the holders.
     List,
     /// Finding any holder in few round trips, before a fetch.
@@ -140,7 +142,7 @@ type Requests = FuturesUnordered<BoxFuture<'static, Outcome>>;
 
 impl Search {
     fn pulling(&self) -> bool {
-        matches!(self.purpose, Purpose::Pull | Purpose::ContinuePull)
+        matches!(self.purpose, Purpose::Pull | Purpose::ContinuePull | Purpose::RenewPull)
     }
 
     fn limit(&self) -> usize {
@@ -194,6 +196,7 @@ impl Search {
                         break;
                     }
                 }
+                None if self.purpose == Purpose::RenewPull => break,
                 None => {
                     let missing: Vec<Key> =
                         keys.iter().filter(|key| !located.contains(key)).copied().collect();
@@ -250,6 +253,9 @@ impl Search {
             && self.queried.len() < MAX_QUERIED;
         if !is_eligible || !self.queried.insert(node) {
             return;
+        }
+        if self.purpose == Purpose::RenewPull {
+            return requests.push(Box::pin(std::future::ready(Outcome::Holdings((node, None)))));
         }
         let (directory, ids, pulling) = (Arc::clone(&self.directory), Arc::clone(&self.ids), self.pulling());
         let permits = Arc::clone(&self.permits);

@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use velo_files::{PieceWriter, begin_writeback};
 use velo_object::{
@@ -19,10 +20,13 @@ use velo_runtime::boxed;
 use velo_socket::{DraftUpdate, ErrorCode, MAX_DRAFT_VALUES, PieceValues};
 
 use super::DraftError;
+use super::piece::Piece;
 use crate::velod::{DraftLink, Velod, VelodError};
 
 /// Maximum wait for the previous owner of a draft, whose last writes may be slow.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pieces that are hashed and written for one device at a time, on a small host.
+const DEVICE_WRITES: usize = 12;
 const OPEN_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
@@ -40,6 +44,8 @@ struct State {
     /// The pieces of other nodes whose values velod does not know, because they are not wanted yet.
     unexpected: PieceRanges,
     reserved: PieceRanges,
+    /// Whether the next write must tell the writer that all pieces are wanted.
+    has_reserved_all: bool,
 }
 
 /// The state of a draft after an update.
@@ -59,12 +65,27 @@ pub struct Draft {
     /// Writers hold it shared. It is true once the draft is committed or discarded.
     has_ended: RwLock<bool>,
     file: File,
-    /// It uses the page cache, because velod writes the pieces from peers to the same file.
+    /// velod writes the pieces from peers to the same file.
     writer: PieceWriter,
+    device_writes: Arc<Semaphore>,
     size_bytes: Option<u64>,
     is_sink: bool,
     is_clean: bool,
     state: Mutex<State>,
+}
+
+/// Returns the permits for writes to the device of a file. One that has stopped must leave blocking threads for the rest
+/// of the service.
+fn device_writes(file: &File) -> Arc<Semaphore> {
+    static PERMITS: Mutex<BTreeMap<u64, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+    let mut devices = PERMITS.lock();
+    devices.retain(|_, permits| permits.strong_count() > 0);
+    let entry = devices.entry(velo_files::disk::device_of(file)).or_default();
+    let permits = entry
+        .upgrade()
+        .unwrap_or_else(|| Arc::new(Semaphore::new(velo_runtime::host::scaled(DEVICE_WRITES))));
+    *entry = Arc::downgrade(&permits);
+    permits
 }
 
 fn file_error(error: io::Error) -> VelodError {
@@ -103,6 +124,13 @@ impl Draft {
             }
         };
         let downloaded = if opened.have.is_empty() { Vec::new() } else { link.values().await? };
+        let direct = if size_bytes.is_some() { link.direct_file().await? } else { None };
+        let writer = match direct.zip(size_bytes) {
+            Some(((direct, mode), size_bytes)) => {
+                PieceWriter::with_direct_file(&file, size_bytes, direct, mode)
+            }
+            None => PieceWriter::new(&file, size_bytes.unwrap_or(0)),
+        };
         let state = State {
             values: downloaded.iter().copied().collect(),
             own: opened.have.count(),
@@ -111,12 +139,14 @@ impl Draft {
             downloaded,
             unexpected: PieceRanges::new(),
             reserved: PieceRanges::new(),
+            has_reserved_all: false,
         };
         let (is_sink, is_clean, has_ended) = (opened.is_sink, opened.is_clean, RwLock::new(false));
         Ok(Arc::new(Self {
             link: link.into(),
             has_ended,
-            writer: PieceWriter::new(&file, size_bytes.unwrap_or(0)),
+            device_writes: device_writes(&file),
+            writer,
             file,
             size_bytes,
             is_sink,
@@ -143,6 +173,7 @@ impl Draft {
 
     /// Returns the file that has the pieces.
     pub fn file(&self) -> &File {
+        self.writer.note_reader();
         &self.file
     }
 
@@ -161,14 +192,25 @@ impl Draft {
         std::mem::take(&mut self.state.lock().downloaded)
     }
 
+    /// Whether [`Self::take_downloaded`] would return any.
+    pub fn has_downloaded(&self) -> bool {
+        !self.state.lock().downloaded.is_empty()
+    }
+
+    /// See [`PieceWriter::take_exclusive_time`].
+    pub fn take_exclusive_time(&self) -> Duration {
+        self.writer.take_exclusive_time()
+    }
+
     /// Hashes and writes a downloaded piece. Returns the buffer.
-    pub(super) async fn write_piece(
-        self: &Arc<Self>,
-        index: u64,
-        bytes: Vec<u8>,
-    ) -> Result<Vec<u8>, DraftError> {
+    pub(super) async fn write_piece(self: &Arc<Self>, index: u64, bytes: Piece) -> Result<Piece, DraftError> {
         let this = Arc::clone(self);
-        blocking(move || this.write(index, &bytes).map(|()| bytes)).await
+        let permit = Arc::clone(&self.device_writes).acquire_owned().await;
+        blocking(move || {
+            let _permit = permit;
+            this.write(index, &bytes).map(|()| bytes)
+        })
+        .await
     }
 
     fn write(&self, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
@@ -186,6 +228,9 @@ impl Draft {
             if *has_ended || state.have.contains(index) {
                 return Ok(());
             }
+        }
+        if std::mem::take(&mut self.state.lock().has_reserved_all) {
+            self.writer.expect_all(&self.file);
         }
         let write = if self.is_clean { PieceWriter::write } else { PieceWriter::overwrite };
         write(&self.writer, &self.file, bytes, offset).map_err(file_error)?;
@@ -249,6 +294,7 @@ impl Draft {
         let mut reserve: Vec<Range<u64>> = Vec::new();
         if wanted.iter().any(|range| state.reserved.gaps(range).next().is_some()) {
             state.reserved = wanted.clone();
+            state.has_reserved_all = wanted.gaps(&(0..state.have.len())).next().is_none();
             reserve.extend(wanted.iter().cloned());
         }
         DraftUpdate {
@@ -263,6 +309,7 @@ impl Draft {
     /// the file has changed it. It blocks.
     pub fn read_into(&self, index: u64, buffer: &mut Vec<u8>) -> Result<Option<ChainingValue>, VelodError> {
         let Some(value) = self.value(index) else { return Ok(None) };
+        self.writer.note_reader();
         let rest = self.size_bytes.map_or(PIECE_BYTES, |size| size - index * PIECE_BYTES);
         buffer.resize(rest.min(PIECE_BYTES) as usize, 0);
         self.file.read_exact_at(buffer, index * PIECE_BYTES).map_err(file_error)?;

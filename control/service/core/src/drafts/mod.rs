@@ -7,6 +7,7 @@
 //! `origin.url` uses this module alone. The imports of URLs add the exchange of pieces with other nodes.
 
 mod draft;
+mod piece;
 mod writer;
 
 use velo_origin_client::RemoteError;

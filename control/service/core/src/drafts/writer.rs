@@ -12,21 +12,22 @@ use velo_origin_client::{Chunks, RemoteError};
 use velo_peers::drafts::PieceRanges;
 use velo_runtime::boxed;
 
+use super::piece::Piece;
 use super::{Draft, DraftError};
 use crate::velod::{Velod, VelodError};
 
 /// The number of pieces for which a download of unknown size reserves space at a time.
 const RESERVED_PIECES: u64 = 16;
 
-type Buffer = Arc<Mutex<Vec<u8>>>;
+type Buffer = Arc<Mutex<Piece>>;
 
 /// Empty buffers for pieces, because a new one costs a page fault for each page. Downloads that overlap share them, and
 /// the last one frees them.
-struct Spares(Arc<Mutex<Vec<Vec<u8>>>>);
+struct Spares(Arc<Mutex<Vec<Piece>>>);
 
 impl Default for Spares {
     fn default() -> Self {
-        static SHARED: Mutex<Weak<Mutex<Vec<Vec<u8>>>>> = Mutex::new(Weak::new());
+        static SHARED: Mutex<Weak<Mutex<Vec<Piece>>>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock();
         let spares = shared.upgrade().unwrap_or_default();
         *shared = Arc::downgrade(&spares);
@@ -37,11 +38,12 @@ impl Default for Spares {
 impl Spares {
     const MAX_COUNT: usize = 64;
 
-    fn take(&self) -> Vec<u8> {
-        self.0.lock().pop().unwrap_or_else(|| Vec::with_capacity(PIECE_BYTES as usize))
+    fn take(&self) -> Piece {
+        self.0.lock().pop().unwrap_or_default()
     }
 
-    fn put(&self, buffer: Vec<u8>) {
+    fn put(&self, mut buffer: Piece) {
+        buffer.clear();
         let mut spares = self.0.lock();
         if spares.len() < Self::MAX_COUNT {
             spares.push(buffer);
@@ -73,6 +75,11 @@ impl Arrivals {
     /// Wakes the readers, because the draft has new pieces.
     pub fn notify(&self) {
         self.changed.send_replace(());
+    }
+
+    /// Whether a reader waits for pieces.
+    pub fn has_readers(&self) -> bool {
+        self.changed.receiver_count() > 0
     }
 
     /// Returns a receiver for [`Self::notify`].
@@ -110,7 +117,7 @@ impl<'a> Filler<'a> {
     /// Moves bytes from the front of `chunk` into the piece. Returns whether it is full.
     fn fill(&self, chunk: &mut &[u8]) -> bool {
         let mut buffer = self.buffer.lock();
-        if buffer.capacity() == 0 {
+        if buffer.is_empty() {
             *buffer = self.arrivals.spares.take();
         }
         let (head, rest) = chunk.split_at(chunk.len().min(PIECE_BYTES as usize - buffer.len()));
@@ -125,8 +132,8 @@ impl<'a> Filler<'a> {
 
     async fn write(&self, draft: &Arc<Draft>) -> Result<(), DraftError> {
         let bytes = std::mem::take(&mut *self.buffer.lock());
-        let mut bytes = draft.write_piece(self.index, bytes).await?;
-        bytes.clear();
+        let bytes = draft.write_piece(self.index, bytes).await?;
+
         self.arrivals.spares.put(bytes);
         self.arrivals.notify();
         Ok(())
@@ -261,7 +268,11 @@ pub async fn write_in_order(
         return Err(wrong_size());
     }
     let last = std::mem::take(&mut *filler.buffer.lock());
-    let Some(draft) = draft else { return Ok(Written::Memory(last)) };
+    let Some(draft) = draft else {
+        let content = last.to_vec();
+        arrivals.spares.put(last);
+        return Ok(Written::Memory(content));
+    };
     // Readers would take the short last piece of a file of unknown size for a full one.
     arrivals.set_draft(None);
     draft.write_piece(filler.index, last).await?;

@@ -112,6 +112,8 @@ pub struct Metrics {
     pub origin_read_bytes: IntCounter,
     /// Bytes of content imported from the origin.
     pub origin_needed_bytes: IntCounter,
+    /// The time in which a write of a download has excluded the others to its file.
+    pub origin_write_lock: IntCounter,
     /// The ratio of `origin_read_bytes` to `origin_needed_bytes`.
     pub origin_amplification: Gauge,
     /// Manifests, indexes and access checks that the mirrors have used.
@@ -307,6 +309,10 @@ impl Metrics {
                 "Bytes of the packs that replicas get for pushes to Git repositories whose primary this node is",
             ),
             origin_read_bytes: counter("origin_read_bytes_total", "Bytes read from the origin"),
+            origin_write_lock: counter(
+                "origin_write_lock_microseconds_total",
+                "Time in which one write of a download excluded all others to its file",
+            ),
             origin_needed_bytes: counter(
                 "origin_needed_bytes_total",
                 "Bytes of content that this node brought into the cluster from an origin",

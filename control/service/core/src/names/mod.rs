@@ -112,7 +112,7 @@ impl Names {
                 Ok(states) => _ = join_all(states.into_iter().map(|state| self.broadcast(state))).await,
                 Err(error) => tracing::debug!(%error, "cannot maintain the voters; retrying later"),
             }
-            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            velo_runtime::tick(MAINTENANCE_INTERVAL).await;
         }
     }
 

@@ -76,7 +76,7 @@ impl Replication {
     pub(crate) async fn refill_loop(self: Arc<Self>) {
         let mut attempts = RetrySchedule::new(Instant::now());
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            velo_runtime::tick(CHECK_INTERVAL).await;
             let Some(before) = self.refill_conditions().await else { continue };
             if before.incomplete == 0 {
                 attempts = RetrySchedule::new(Instant::now());

@@ -155,7 +155,7 @@ impl Census {
     pub(super) async fn census_loop(&self) {
         let (mut audit, mut auditor) = (Audit::default(), self.auditor());
         loop {
-            tokio::time::sleep(TICK).await;
+            velo_runtime::tick(TICK).await;
             if self.last_copies.lock().await.take_if(|known| known.valid_until < Instant::now()).is_some() {
                 let _ = self.cluster.peers().velod.evict_last(Vec::new()).await;
             }

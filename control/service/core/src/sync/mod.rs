@@ -16,6 +16,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_peers::membership::{Liveness, PeerState, RosterEntry, rank_for, repair_partner};
 use velo_peers::messages::{MAX_RECORDS, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_peers::refs::Refs;
@@ -179,13 +180,27 @@ impl AntiEntropy {
         };
         // A failure of one exchange does not hold up the others.
         let names = self.names.synchronise(node).await;
-        let mut repairs: Vec<_> = self.tables.iter().map(|table| table.repair(node)).collect();
+        let differing = if self.has_equal_tables(node).await { &[][..] } else { &self.tables };
+        let mut repairs: Vec<_> = differing.iter().map(|table| table.repair(node)).collect();
         if policies != self.policies.lock().digest(now_ms()) {
             repairs.push(self.policies.repair(node));
         }
         names.and(join_all(repairs).await.into_iter().collect::<Result<(), _>>())?;
         self.metrics.syncs.inc();
         Ok(())
+    }
+
+    /// Returns one hash of all tables that the summary leaves out.
+    pub(crate) fn tables_digest(&self) -> [u8; 32] {
+        let digests: Vec<_> = self.tables.iter().map(|table| table.digest()).collect();
+        *velo_object::BlobId::of(digests.as_flattened()).as_bytes()
+    }
+
+    /// Returns whether a node is known to have the same tables, so that they need no request each.
+    async fn has_equal_tables(&self, node: NodeId) -> bool {
+        let request = PeerRequest::Tables(self.tables_digest());
+        self.cluster.runs_at_least(&node, Release(0, 17))
+            && matches!(self.peers.request(node, &request, CALL_TIMEOUT).await, Ok(PeerResponse::Equal(true)))
     }
 
     /// Returns whether a node is known to have the same summary.

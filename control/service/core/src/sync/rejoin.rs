@@ -42,7 +42,7 @@ pub(crate) async fn rejoin_loop(sync: Arc<AntiEntropy>) {
             join_all(names.iter().map(|name| rejoin(&sync, name, attempts))).await;
             (last_attempt, attempts) = (Instant::now(), attempts + 1);
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        velo_runtime::tick(CHECK_INTERVAL).await;
     }
 }
 

@@ -36,6 +36,9 @@ pub trait AnyTable: Send + Sync {
     /// [`PeerError`].
     async fn catch_up(&self, node: NodeId) -> Result<bool, PeerError>;
 
+    /// Returns a hash of all records.
+    fn digest(&self) -> [u8; 32];
+
     /// Removes expired tombstones from memory and from the database.
     async fn expire(&self);
 }
@@ -68,6 +71,10 @@ impl<V: Messages> AnyTable for ReplicatedTable<V> {
             }
         }
         Ok(has_all)
+    }
+
+    fn digest(&self) -> [u8; 32] {
+        self.lock().digest(now_ms())
     }
 
     async fn expire(&self) {

@@ -56,6 +56,11 @@ impl Round {
         }
     }
 
+    /// Records a member that the index lists, without asking it.
+    pub(super) fn add_puller(&mut self, node: NodeId) {
+        self.pullers.insert(node);
+    }
+
     /// Returns the smallest size reported for the first blob. It is unverified.
     pub fn first_size_bytes(&self) -> Option<u64> {
         self.first_size_bytes

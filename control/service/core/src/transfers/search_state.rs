@@ -30,12 +30,8 @@ const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum interval between search rounds, for each other node that fetches the content. They all query each other, and
 /// they announce their pieces anyway.
 const INTERVAL_PER_PULLER: Duration = Duration::from_millis(75);
-/// A job with this many other pullers repeats its search only rarely while it makes progress. Further pullers find it
-/// by themselves. The interval is shorter than the time for which the index lists a puller.
-const MANY_PULLERS: usize = 8;
-const SWARM_SEARCH_INTERVAL: Duration = Duration::from_secs(20);
-/// Time after the start of a job in which the pullers are still finding each other.
-const SWARM_START: Duration = Duration::from_secs(4);
+/// A running job with this many sources asks only the index, because velod learns from their announcements what they have.
+const MANY_SOURCES: usize = 8;
 
 /// A byte count and the time of its last change.
 #[derive(Debug, Clone, Copy)]
@@ -64,8 +60,6 @@ pub(super) struct SearchState {
     /// Start of the current wait without progress.
     waiting_since: Option<Instant>,
     done_bytes: u64,
-    /// Whether `done_bytes` has grown since the last update.
-    has_progress: bool,
     backoff: Backoff,
 }
 
@@ -82,14 +76,14 @@ impl SearchState {
             lacking: HashSet::new(),
             waiting_since: None,
             done_bytes: 0,
-            has_progress: false,
+
             backoff: Backoff::new(MAX_SEARCH_INTERVAL / 10, MAX_SEARCH_INTERVAL),
         }
     }
 
     pub(super) fn update(&mut self, status: &JobStatus, now: Instant) {
-        self.has_progress = std::mem::replace(&mut self.done_bytes, status.done_bytes) != status.done_bytes;
-        if status.state != JobState::Waiting || self.has_progress {
+        let has_progress = std::mem::replace(&mut self.done_bytes, status.done_bytes) != status.done_bytes;
+        if status.state != JobState::Waiting || has_progress {
             self.waiting_since = None;
         }
         if status.state == JobState::Waiting {
@@ -101,12 +95,10 @@ impl SearchState {
         self.waiting_since.map(|since| now - since)
     }
 
-    /// Returns whether the result of an earlier round, which has this age, is still good enough.
-    pub(super) fn may_reuse(&self, round: &Round, age: Duration, status: &JobStatus) -> bool {
-        self.has_progress
-            && round.puller_count() >= MANY_PULLERS
-            && age < SWARM_SEARCH_INTERVAL
-            && Duration::from_millis(status.elapsed_ms).saturating_sub(age) >= SWARM_START
+    /// Returns whether the responses of an earlier round are still good enough for a job with this many sources.
+    pub(super) fn may_reuse(round: &Round, sources: usize, status: &JobStatus) -> bool {
+        status.state == JobState::Running
+            && sources >= MANY_SOURCES
             && status.missing.iter().all(|id| round.available.contains(id))
     }
 

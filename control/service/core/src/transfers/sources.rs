@@ -185,7 +185,8 @@ impl SourceFinder {
     /// Finds sources for a job until it ends, starting with the result of the first round.
     pub(crate) async fn run(self: Arc<Self>, job: JobId, first: Round) {
         let mut state = SearchState::new();
-        let (mut round, mut searched_at) = (first, None);
+        let mut round = first;
+        let mut is_first_round = true;
         loop {
             let status = match self.velod.job(job).await {
                 Ok(status) => status,
@@ -219,17 +220,8 @@ impl SourceFinder {
                 let _ = self.velod.cancel(job).await;
                 break;
             }
-            match searched_at.map(|at: Instant| at.elapsed()) {
-                None => searched_at = Some(Instant::now()),
-                Some(age) if state.may_reuse(&round, age, &status) => {}
-                Some(_) => {
-                    let mut ids: Vec<BlobId> = status.roots.iter().map(|root| root.blob).collect();
-                    let roots: HashSet<BlobId> = ids.iter().copied().collect();
-                    ids.extend(status.missing.iter().filter(|id| !roots.contains(id)));
-                    (round, searched_at) = (Round::of(&ids), Some(Instant::now()));
-                    let mut responses = self.directory.search(&ids, Purpose::ContinuePull);
-                    self.finish_round(job, &mut responses, &mut round).await;
-                }
+            if !std::mem::take(&mut is_first_round) {
+                self.search_again(job, &status, &mut round).await;
             }
             let stalled = if status.state == JobState::Waiting { status.missing.clone() } else { Vec::new() };
             self.pulls.set_stalled(job, stalled);
@@ -243,6 +235,23 @@ impl SourceFinder {
             }
         }
         self.finish(job).await;
+    }
+
+    async fn search_again(&self, job: JobId, status: &JobStatus, round: &mut Round) {
+        let mut ids: Vec<BlobId> = status.roots.iter().map(|root| root.blob).collect();
+        let roots: HashSet<BlobId> = ids.iter().copied().collect();
+        ids.extend(status.missing.iter().filter(|id| !roots.contains(id)));
+        if !SearchState::may_reuse(round, self.pulls.sources(job).len(), status) {
+            *round = Round::of(&ids);
+            return self
+                .finish_round(job, &mut self.directory.search(&ids, Purpose::ContinuePull), round)
+                .await;
+        }
+        let mut listed = self.directory.search(&ids, Purpose::RenewPull);
+        while let Some((node, _)) = listed.recv().await {
+            round.add_puller(node);
+        }
+        self.send_sources(job, round).await;
     }
 
     /// Counts the bytes received from members, and fills the cache after a successful job.

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use velo_files::DirectIo;
 use velo_object::{BlobId, SizedBlob};
 use velo_runtime::boxed;
 use velo_socket::{DraftRequest, DraftState, DraftUpdate, MAX_DRAFT_VALUES, PieceValues, Request, Response};
@@ -35,6 +36,18 @@ impl DraftLink {
             Response::Error(error) => Err(error.into()),
             response => Ok(response),
         }
+    }
+
+    /// Returns the descriptor for direct writes and their mode, if the file may have any.
+    pub async fn direct_file(&mut self) -> Result<Option<(File, DirectIo)>, VelodError> {
+        let (Response::DirectFile { is_forced }, mut files) =
+            self.0.request(Request::Draft(DraftRequest::DirectFile)).await?
+        else {
+            return Ok(None);
+        };
+        Ok(files
+            .pop()
+            .map(|file| (file.into(), if is_forced { DirectIo::Always } else { DirectIo::WhenCacheLimits })))
     }
 
     /// Returns the values that velod knows.

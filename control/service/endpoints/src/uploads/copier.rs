@@ -93,7 +93,7 @@ impl Copier {
     pub(super) async fn copy_loop(&self) {
         let (mut copied, mut pause) = (HashMap::new(), INTERVAL);
         loop {
-            tokio::time::sleep(pause).await;
+            velo_runtime::tick(pause).await;
             let (started, mut batches) = (Instant::now(), BTreeMap::<NodeId, Vec<SizedBlob>>::new());
             let digest =
                 |name: RefName| (name.clone(), self.bases.replica.storage.read(&name, Journal::digest));

@@ -374,7 +374,7 @@ impl Publisher {
                 });
             }
             // With very many names, scanning takes at most 1 % of the time.
-            tokio::time::sleep(TICK.max(now.elapsed() * 100).min(RETRY_DELAY)).await;
+            velo_runtime::tick(TICK.max(now.elapsed() * 100).min(RETRY_DELAY)).await;
         }
     }
 

@@ -278,7 +278,7 @@ impl Replica {
     pub(super) async fn repair_loop(&self) {
         let mut previous = self.members();
         loop {
-            tokio::time::sleep(TICK).await;
+            velo_runtime::tick(TICK).await;
             let members = self.members();
             let mut nodes = if self.outbox.lock().total > 0 { &members - &previous } else { BTreeSet::new() };
             {

@@ -157,7 +157,7 @@ async fn poll(mirrors: Arc<Mirrors>, poll_permits: Arc<Semaphore>, maintenance: 
     let mut schedules: HashMap<RepositoryName, Schedule> = HashMap::new();
     let (mut budget, mut budgeted_count, mut expiry) = (Recurring::default(), 0, Recurring::default());
     loop {
-        tokio::time::sleep(TICK).await;
+        velo_runtime::tick(TICK).await;
         poller.follow_sources().await;
         let (mut previous, mut cached, node) =
             (std::mem::take(&mut schedules), Vec::new(), mirrors.cluster.node);

@@ -26,8 +26,9 @@ use super::state::Mode;
 use super::tree::build_tree;
 use super::{ImportError, is_about_one_file};
 
-/// The number of files that need one request each, and are fetched at a time.
-const MAX_CONCURRENT_FILES: u32 = 64;
+/// The number of files that need one request each, and are fetched at a time on a small host. Each large file has
+/// its own digest, which takes one core.
+const MAX_CONCURRENT_FILES: usize = 64;
 /// The number of those that one large file replaces. Its ranges use all connections anyway.
 const MAX_FILE_WEIGHT: u64 = 8;
 /// The number of batches of small files that are fetched at a time.
@@ -120,7 +121,9 @@ pub(super) async fn fetch(
 }
 
 async fn fetch_large(fetch: &FileFetch<'_>, files: &[File], tally: &Mutex<Tally>) -> Result<(), ImportError> {
-    let (permits, mut keys) = (&Semaphore::new(MAX_CONCURRENT_FILES as usize), HashSet::new());
+    let max_files = velo_runtime::host::scaled(MAX_CONCURRENT_FILES);
+    let permits = &Semaphore::new(max_files);
+    let mut keys = HashSet::new();
     // A file with the digest of an earlier one follows it, and then needs no download.
     let (first, repeated): (Vec<usize>, Vec<usize>) =
         (0..files.len()).partition(|index| keys.insert(files[*index].1.key()));
@@ -133,10 +136,7 @@ async fn fetch_large(fetch: &FileFetch<'_>, files: &[File], tally: &Mutex<Tally>
         tally.lock().add(entry, result)
     };
     for indexes in [first, repeated] {
-        stream::iter(indexes)
-            .map(Ok)
-            .try_for_each_concurrent(MAX_CONCURRENT_FILES as usize, fetch_one)
-            .await?;
+        stream::iter(indexes).map(Ok).try_for_each_concurrent(max_files, fetch_one).await?;
     }
     Ok(())
 }

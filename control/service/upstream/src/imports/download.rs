@@ -78,6 +78,7 @@ pub(super) struct Download {
     pub(super) access: Access,
     pub(super) wants: Mutex<Wants>,
     pub(super) wants_changed: Notify,
+    pub(super) caller_left: Notify,
     /// Whether all wanted pieces are here, but not the whole file.
     pub(super) is_satisfied: AtomicBool,
     pub(super) arrivals: Arrivals,
@@ -100,6 +101,7 @@ impl Download {
         Self {
             access,
             wants: Mutex::new(Wants::new()),
+            caller_left: Notify::new(),
             wants_changed: Notify::new(),
             is_satisfied: AtomicBool::new(false),
             arrivals: Arrivals::default(),

@@ -21,7 +21,9 @@ use super::mapping::Mapped;
 use super::wants::ALL_PIECES;
 use super::{ImportError, catch_panic, strategy};
 
-/// Interval at which a caller reads the progress, and a download checks whether it is still wanted.
+/// Interval at which a caller reads the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which a download without a caller checks whether it should end, and the longest wait of a peer.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time for which a digest mismatch is cached. It is never cached for longer than the download took.
 const MAX_MISMATCH_TTL: Duration = Duration::from_secs(300);
@@ -119,7 +121,11 @@ impl Downloads {
                 wants.is_abandoned(is_satisfied) || is_in_the_way && wants.is_unused()
             };
             while !self.remove_if(&download, is_abandoned) {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                let is_unused = download.wants.lock().is_unused();
+                tokio::select! {
+                    () = velo_runtime::tick(if is_unused { POLL_INTERVAL } else { PROGRESS_INTERVAL }) => {}
+                    () = download.caller_left.notified() => tokio::time::sleep(POLL_INTERVAL).await,
+                }
                 download.count_read_bytes(&self.context.metrics);
             }
         };
@@ -236,8 +242,9 @@ impl Want {
     /// Like [`Self::result`]. `done_bytes` receives the progress.
     pub(super) async fn follow(mut self, done_bytes: &AtomicU64) -> Result<Mapped, ImportError> {
         loop {
-            if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, self.result()).await {
-                return result;
+            tokio::select! {
+                result = self.result() => return result,
+                () = velo_runtime::tick(PROGRESS_INTERVAL) => {}
             }
             done_bytes.fetch_max(self.download.progress_bytes(), Ordering::Relaxed);
         }
@@ -247,5 +254,6 @@ impl Want {
 impl Drop for Want {
     fn drop(&mut self) {
         self.download.wants.lock().remove(self.number, self.caller == Caller::Client);
+        self.download.caller_left.notify_one();
     }
 }

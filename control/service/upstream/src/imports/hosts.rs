@@ -1,4 +1,4 @@
-//! Finds the node that hosts the board or the claims of a file, and hosts those of other nodes.
+//! Finds the node that hosts the board or the claims of a file, and hosts the claims of other nodes.
 //!
 //! The host is the first node of the zone in the file's rendezvous order. A node that does not respond is skipped for
 //! some time. The requesting node is always in the order, so it needs no other.
@@ -13,12 +13,14 @@ use velo_core::peers::Peers;
 use velo_object::NodeId;
 use velo_origin_client::current_delay;
 use velo_peers::drafts::{
-    Board, Claim, Claims, DownloadRequest, DownloadResponse, HEARTBEAT_INTERVAL, Reply, Report, Turn,
+    Claim, Claims, DownloadRequest, DownloadResponse, HEARTBEAT_INTERVAL, Reply, Report, Turn,
 };
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::readers::{Key, READER_TIMEOUT, rank_readers};
 use velo_peers::signed::Signed;
 use velo_runtime::bounded::BoundedCache;
+
+use super::boards::{Boards, random};
 
 /// Time for which a node that did not respond is skipped. By then gossip has found out whether it is down.
 const SILENT_DURATION: Duration = Duration::from_secs(10);
@@ -27,13 +29,6 @@ const REPEAT_DELAY: Duration = Duration::from_millis(50);
 /// The number of repetitions of a request that fails at once. One is lost if both nodes dial at the same time, because
 /// one session then replaces the other.
 const MAX_REPEATS: u32 = 2;
-/// Maximum number of boards. One that is dropped while it is in use is rebuilt from the reports.
-const MAX_BOARDS: usize = 256;
-
-fn random() -> u64 {
-    // The number only has to differ from others.
-    getrandom::u64().unwrap_or_else(|_| velo_runtime::now_ms())
-}
 
 /// The nodes that did not respond, and when.
 #[derive(Default)]
@@ -50,7 +45,7 @@ impl Silent {
 pub(super) struct Hosts {
     cluster: Arc<Cluster>,
     peers: Peers,
-    boards: Mutex<BoundedCache<Key, Arc<Mutex<Board>>, MAX_BOARDS>>,
+    pub(super) boards: Boards,
     claims: Mutex<Claims>,
     silent: Silent,
     /// Those of them that failed as a host. A host needs no disk, so a slow witness stays one: if this node alone chose
@@ -60,7 +55,8 @@ pub(super) struct Hosts {
 
 impl Hosts {
     pub(super) fn new(cluster: Arc<Cluster>) -> Arc<Self> {
-        let (boards, claims, silent, silent_hosts) = Default::default();
+        let boards = Boards::new(Arc::clone(&cluster));
+        let (claims, silent, silent_hosts) = Default::default();
         Arc::new(Self { peers: cluster.peers(), cluster, boards, claims, silent, silent_hosts })
     }
 
@@ -133,17 +129,7 @@ impl Hosts {
                 None => {}
             }
         }
-        self.handle_report(self.peers.node, key, report)
-    }
-
-    pub(super) fn handle_report(&self, caller: NodeId, key: Key, report: Report) -> Reply {
-        let board = {
-            let mut boards = self.boards.lock();
-            let board = boards.get(&key).cloned().unwrap_or_else(|| Arc::new(Board::new(random()).into()));
-            boards.insert(key, Arc::clone(&board));
-            board
-        };
-        board.lock().handle(Instant::now(), caller, report)
+        self.boards.handle_report(self.peers.node, key, report)
     }
 
     pub(super) fn handle_claim(&self, caller: NodeId, claim: &Claim) -> Vec<Turn> {

@@ -40,7 +40,7 @@ impl LimitShare {
             let is_shared = members > 1 && self.limit.is_used(members);
             let downloaders = if is_shared { self.count_downloaders().await } else { None };
             self.limit.share_among(downloaders.unwrap_or(members).min(members));
-            tokio::time::sleep(UPDATE_INTERVAL).await;
+            velo_runtime::tick(UPDATE_INTERVAL).await;
         }
     }
 

@@ -19,6 +19,7 @@
 //! server's digest. A range may be read earlier, but never mixes two versions.
 
 mod batch;
+mod boards;
 mod context;
 mod cross_check;
 mod delegate;
@@ -377,7 +378,11 @@ impl Imports {
         let Context { hosts, cross_checker, .. } = &*self.context;
         Ok(PeerResponse::Download(match request {
             DownloadRequest::Report(key, report) => {
-                DownloadResponse::Reply(Box::new(hosts.handle_report(caller, key, *report)))
+                DownloadResponse::Reply(Box::new(hosts.boards.handle_report(caller, key, *report)))
+            }
+            DownloadRequest::Notes(key, segment) => {
+                hosts.boards.handle_segment(&key, *segment);
+                return Ok(PeerResponse::Done);
             }
             DownloadRequest::Claim(claim) => DownloadResponse::Turns(hosts.handle_claim(caller, &claim)),
             DownloadRequest::Release(ticket, files) => {

@@ -22,7 +22,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for an import that does no work while its caller reads or compares files.
 const WAITING_ABANDON_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between checks whether an import is still wanted.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The use that a caller makes of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,7 +238,7 @@ impl Import {
     /// Waits until the import has ended or is abandoned.
     pub(super) async fn wait_until_unwanted(&self) {
         while !self.is_abandoned() && self.result.lock().is_none() {
-            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
+            velo_runtime::tick(CANCEL_POLL_INTERVAL).await;
         }
     }
 

@@ -49,6 +49,13 @@ impl Calibrator {
         matches!(self.calibration, Calibration::Measuring(_))
     }
 
+    /// Discards a measurement that is running. It starts again after its warm-up.
+    pub(super) fn postpone(&mut self) {
+        if let Calibration::Measuring(trial) = &mut self.calibration {
+            *trial = Trial::default();
+        }
+    }
+
     pub(super) fn prefers_tcp(&self) -> bool {
         self.calibration.preferred_fabric() == Fabric::Tcp
     }

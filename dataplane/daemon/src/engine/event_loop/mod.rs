@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use velo_fabric::ring::Sleeper;
 use velo_object::NodeId;
-use velo_swarm::{Failure, Have};
+use velo_swarm::{ANNOUNCE_INTERVAL_US, Failure, Have};
 
 use super::handle::Shared;
 use super::inbox::Input;
+use super::overload::{Overload, TIMER_SLACK_US};
 use super::store_tasks::StoreTask;
 use super::swarm::Swarm;
 use super::task_queue::TaskQueue;
@@ -27,8 +28,6 @@ use crate::wait_times::Wait;
 
 /// Maximum number of inputs, and of verdicts per verifier, in one iteration.
 const MAX_BATCH_SIZE: usize = 512;
-/// Interval between announcements of new pieces.
-const ANNOUNCE_INTERVAL_US: u64 = 20_000;
 /// Interval between periodic checks.
 const TICK_US: u64 = 100_000;
 /// Interval at which the sessions of running jobs are marked as used.
@@ -61,6 +60,7 @@ pub(super) struct Timers {
     next_announcement: u64,
     next_tick: u64,
     next_keep_sessions: u64,
+    overload: Overload,
     /// Events are coalesced until this time. Each verdict extends it.
     coalesce_until: u64,
     /// The cause of the current wait and its start, while any job runs.
@@ -82,7 +82,7 @@ impl Engine {
         self.transport.stop_workers();
         self.verifiers.stop();
         self.tasks.close();
-        self.transfers.stop_copies();
+
         self.transport.stop_device_tasks();
     }
 
@@ -102,11 +102,17 @@ impl Engine {
             // Announcements and statuses wait for the batch too.
             until = self.swarm.next_deadline().unwrap_or(u64::MAX).min(self.timers.coalesce_until);
         }
+        until = until.max(now) + if self.swarm.planner.is_overloaded() { TIMER_SLACK_US } else { 0 };
+        self.shared.inbox.set_saturated(self.swarm.planner.is_saturated());
         self.sleeper.coalesce(batch as u32);
         let timeout = Duration::from_micros(until.saturating_sub(now));
         let has_work =
             || !self.shared.inbox.is_empty() || self.transport.has_events() || self.verifiers.has_verdicts();
-        self.sleeper.sleep_unless(has_work, &[], Some(timeout))
+        let slept = self.sleeper.sleep_unless(has_work, &[], Some(timeout));
+        if let Some(late_us) = self.shared.clock.now().checked_sub(until).filter(|_| !timeout.is_zero()) {
+            self.swarm.planner.set_overloaded(self.timers.overload.record(late_us));
+        }
+        slept
     }
 
     /// Runs one iteration. Returns false if the engine must stop.
@@ -146,7 +152,7 @@ impl Engine {
 
         if now >= self.timers.next_announcement {
             self.timers.next_announcement = now + ANNOUNCE_INTERVAL_US;
-            self.transfers.announce_new_pieces(&mut self.swarm);
+            self.swarm.announcer.send_updates(now, self.transfers.wants(), &self.swarm.planner);
         }
         if now >= self.timers.next_tick {
             self.timers.next_tick = now + TICK_US;

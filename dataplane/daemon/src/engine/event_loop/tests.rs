@@ -131,11 +131,15 @@ impl Fixture {
             let shared = shared.clone();
             move |result| shared.inbox.push(Input::StoreResult(Box::new(result)))
         };
-        let tasks = store_tasks::start(1, &store, send.clone()).expect("a thread");
-        let copy_tasks = store_tasks::start(0, &store, send).expect("no thread");
+        let tasks = store_tasks::start(1, &store, send).expect("a thread");
         let planner = Planner::new(local_node, Limits::default(), 1);
         let engine = Engine {
-            transfers: Transfers::new(store.clone(), tasks.clone(), copy_tasks, shared.clone()),
+            transfers: Transfers::new(
+                store.clone(),
+                tasks.clone(),
+                crate::devices::Devices::new(1, None),
+                shared.clone(),
+            ),
             swarm: Swarm::new(planner, sessions.clone(), tasks.clone(), shared.clone()),
             transport: Transport::new(
                 Workers::new(channels, 1, 8),
@@ -151,7 +155,7 @@ impl Fixture {
                 sessions,
                 shared.metrics.clone(),
             ),
-            verifiers: Verifiers::new(Vec::new()),
+            verifiers: Verifiers::new(Vec::new(), crate::verify::Written::new(sleeper.waker())),
             tasks,
             shared: shared.clone(),
             sleeper,

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
+use velo_swarm::{Announcements, NewPiece, Pace, Planner};
 
 use crate::engine::peers::Peers;
 use crate::engine::store_tasks::{HaveMap, StoreTask};
@@ -18,12 +19,14 @@ const MAX_PIECES_PER_MESSAGE: usize = 16_384;
 const MAX_SUBSCRIPTIONS: usize = 32_768;
 
 pub(in crate::engine) struct Announcer {
-    by_blob: HashMap<BlobId, HashSet<NodeId>>,
+    by_blob: HashMap<BlobId, Announcements<NodeId>>,
     by_peer: HashMap<NodeId, HashSet<BlobId>>,
     /// Number of pending store lookups for each peer. A reconnect does not reset it.
     lookups: HashMap<NodeId, usize>,
     /// Blobs with unannounced pieces.
     updated: HashSet<BlobId>,
+    /// Whether a piece has arrived since the last announcements.
+    has_fresh_pieces: bool,
     sessions: Arc<dyn Peers>,
     tasks: Arc<TaskQueue<StoreTask>>,
 }
@@ -35,13 +38,14 @@ impl Announcer {
             by_peer: HashMap::new(),
             lookups: HashMap::new(),
             updated: HashSet::new(),
+            has_fresh_pieces: false,
             sessions,
             tasks,
         }
     }
 
     pub(super) fn subscribers(&self, blob: &BlobId) -> impl Iterator<Item = NodeId> {
-        self.by_blob.get(blob).into_iter().flatten().copied()
+        self.by_blob.get(blob).into_iter().flat_map(Announcements::subscribers)
     }
 
     pub(super) fn is_subscribed(&self, node: &NodeId, blob: &BlobId) -> bool {
@@ -71,7 +75,7 @@ impl Announcer {
                 continue;
             }
             subscriptions.insert(blob);
-            self.by_blob.entry(blob).or_default().insert(node);
+            self.by_blob.entry(blob).or_default().subscribe(node);
             if let Some(want) = wants.get(&blob) {
                 self.sessions.send(node, have_message(blob, want));
                 wanted.push(blob);
@@ -91,8 +95,8 @@ impl Announcer {
             blobs.remove(blob);
         }
         if let Some(nodes) = self.by_blob.get_mut(blob) {
-            nodes.remove(&node);
-            if nodes.is_empty() {
+            nodes.unsubscribe(node);
+            if nodes.subscribers().len() == 0 {
                 self.by_blob.remove(blob);
             }
         }
@@ -142,32 +146,54 @@ impl Announcer {
         }
     }
 
+    /// Subscribers that only wait for their turn need no timer of their own, because the planner's runs meanwhile.
     pub(crate) fn has_updates(&self) -> bool {
-        !self.updated.is_empty()
+        self.has_fresh_pieces
     }
 
-    pub(crate) fn schedule_update(&mut self, blob: BlobId) {
-        self.updated.insert(blob);
+    /// See [`Announcements::push`].
+    pub(crate) fn add_piece(&mut self, blob: BlobId, piece: NewPiece, is_first_copy: bool) {
+        if let Some(announcements) = self.by_blob.get_mut(&blob) {
+            announcements.push(piece, is_first_copy);
+            self.updated.insert(blob);
+            self.has_fresh_pieces = true;
+        }
     }
 
     pub(crate) fn cancel_update(&mut self, blob: &BlobId) {
         self.updated.remove(blob);
+        self.by_blob.get_mut(blob).into_iter().for_each(Announcements::clear);
     }
 
-    /// Announces the pieces that were verified since the last call.
-    pub(crate) fn send_updates(&mut self, wants: &mut Wants) {
+    /// Announces new pieces to the subscribers whose turn it is.
+    pub(crate) fn send_updates(&mut self, now: u64, wants: &Wants, planner: &Planner) {
+        self.has_fresh_pieces = false;
         for blob in std::mem::take(&mut self.updated) {
-            let Some(want) = wants.get_mut(&blob) else { continue };
-            let pieces = std::mem::take(&mut want.unannounced);
+            self.send(now, blob, wants, planner.pace(), |node, index| {
+                planner.source_has(&node, &blob, index)
+            });
+        }
+    }
+
+    /// Announces all new pieces of a blob to all its subscribers.
+    pub(crate) fn flush(&mut self, now: u64, blob: BlobId, wants: &Wants) {
+        if self.updated.remove(&blob) {
+            self.send(now, blob, wants, Pace::IMMEDIATE, |_, _| false);
+        }
+    }
+
+    fn send(&mut self, now: u64, blob: BlobId, wants: &Wants, pace: Pace, has: impl Fn(NodeId, u64) -> bool) {
+        let Some((want, announcements)) = wants.get(&blob).zip(self.by_blob.get_mut(&blob)) else { return };
+        announcements.send(now, pace, has, |node, pieces| {
             if want.size_bytes.is_some_and(|size_bytes| size_bytes <= PIECE_BYTES) {
-                self.announce_wanted(blob, wants);
-                continue;
+                return self.sessions.send(node, have_message(blob, want));
             }
-            for node in self.subscribers(&blob) {
-                for pieces in pieces.chunks(MAX_PIECES_PER_MESSAGE) {
-                    self.sessions.send(node, PeerMessage::HaveMore { blob, pieces: pieces.to_vec() });
-                }
+            for pieces in pieces.chunks(MAX_PIECES_PER_MESSAGE) {
+                self.sessions.send(node, PeerMessage::HaveMore { blob, pieces: pieces.to_vec() });
             }
+        });
+        if announcements.is_pending() {
+            self.updated.insert(blob);
         }
     }
 }

@@ -32,6 +32,7 @@ use super::store_tasks::StoreTask;
 use super::task_queue::TaskQueue;
 use super::wants::{Stage, Wants};
 use crate::metrics::QuarantinedPeer;
+use crate::target::Target;
 
 /// Maximum number of connected peers that are queried for a blob although they are not neighbours.
 const MAX_OPPORTUNISTIC_PEERS: usize = 32;
@@ -161,6 +162,11 @@ impl Swarm {
         for zone in self.planner.take_credit_requests() {
             self.sessions.request_credit(zone);
         }
+    }
+
+    /// Tells the planner whose share of the buffers a blob uses. All files in memory have one.
+    pub(super) fn set_target(&mut self, target: &Target) {
+        self.planner.set_device(&target.blob(), target.disk.unwrap_or(velo_swarm::DeviceId::MAX));
     }
 
     /// Ends a read without data, so that the planner retries it.

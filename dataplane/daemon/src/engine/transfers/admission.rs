@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use velo_object::BlobId;
 use velo_socket::{JobId, Priority};
-use velo_swarm::Planner;
+use velo_swarm::{DeviceId, Planner};
 
 use crate::engine::wants::{Stage, Wants};
 
@@ -42,7 +42,7 @@ pub(super) struct QueuedJob {
     /// Whether the job has an admitted blob without a source. Its queued blobs then probably have none
     /// either.
     pub(super) has_sourceless: bool,
-    id: JobId,
+    pub(super) id: JobId,
 }
 
 /// Sourceless blobs without received data, and their admission times. The oldest is last.
@@ -112,10 +112,10 @@ impl Admission {
         self.sourceless.len() >= MAX_SOURCELESS
     }
 
-    /// Returns the number of slots available to a job. Blobs of lower priority do not count against it.
-    pub(super) fn free_slots(&self, job: QueuedJob, wants: &Wants) -> usize {
+    /// Returns the number of slots available to a job. Blobs of lower priority or on another device do not count against it.
+    pub(super) fn free_slots(&self, job: QueuedJob, device: DeviceId, wants: &Wants) -> usize {
         let competes = |blob: &&BlobId| {
-            wants.get(blob).is_some_and(|want| want.priority >= job.priority.0)
+            wants.get(blob).is_some_and(|want| want.priority >= job.priority.0 && want.device == device)
                 && !self.sourceless.contains_key(*blob)
         };
         MAX_RECEIVING.saturating_sub(wants.admitted().filter(competes).count())

@@ -3,15 +3,17 @@
 //! A blob is received into one destination at a time: the store, or one caller's file (a *sink*). Jobs with
 //! another destination are deferred until that transfer ends.
 
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use velo_object::{BlobId, NodeId, PieceSet, Pieces};
 use velo_socket::{Error, ErrorCode, JobId, Priority};
 use velo_store::StageKind;
-use velo_swarm::{BlobSpec, Known};
+use velo_swarm::{BlobSpec, DeviceId, Known};
 
 use super::Transfers;
+use crate::devices::{STORE, Work, device_of};
 use crate::engine::store_tasks::{OpenOutcome, PendingCommit, Sink, StoreTask};
 use crate::engine::swarm::Swarm;
 use crate::engine::wants::{Demand, Restriction, Stage};
@@ -95,6 +97,8 @@ impl Transfers {
 
     /// Detaches an ended job from a blob, and stops the transfer if no job is left.
     pub(super) fn remove_want(&mut self, now: u64, swarm: &mut Swarm, id: JobId, blob: BlobId) {
+        // The pieces stay, and can be served.
+        swarm.announcer.flush(now, blob, &self.wants);
         let Some(want) = self.wants.get_mut(&blob) else { return };
         want.jobs.retain(|job| *job != id);
         want.tree_jobs.retain(|job| *job != id);
@@ -134,8 +138,13 @@ impl Transfers {
     /// Opens queued blobs while slots are free.
     pub(crate) fn admit_queued(&mut self, now: u64, swarm: &mut Swarm) {
         let Some((jobs, mut evictable)) = self.admission.start_round(&self.wants) else { return };
+        let mut full_devices = Vec::new();
         for job in jobs {
-            let mut free_slots = self.admission.free_slots(job, &self.wants);
+            let device = self.jobs.get(job.id).map_or(STORE, |job| job.device);
+            if full_devices.contains(&device) {
+                continue;
+            }
+            let mut free_slots = self.admission.free_slots(job, device, &self.wants);
             while free_slots > 0 {
                 if self.admission.is_sourceless_limit_reached() {
                     match evictable.pop_for(now, job) {
@@ -146,12 +155,13 @@ impl Transfers {
                 }
                 let Some(blob) = self.admission.dequeue(job, &self.wants) else { break };
                 free_slots -= 1;
-                self.wants.admit(now, blob);
+                self.wants.admit(now, blob, device);
                 self.open(blob);
             }
             if free_slots == 0 {
-                // The remaining jobs have no higher priority, so they have no free slots either.
-                return self.admission.mark_full();
+                // The remaining jobs have no higher priority, so they have no free slots there either.
+                full_devices.push(device);
+                self.admission.mark_full();
             }
         }
     }
@@ -184,11 +194,15 @@ impl Transfers {
         let sink = want.clone_sink();
         let is_local_copy =
             if sink.is_some() { self.store.can_copy(&blob) } else { Ok(self.store.is_received(&blob)) };
-        let tasks = if is_local_copy.unwrap_or(false) { &self.copy_tasks } else { &self.tasks };
+        let work = if is_local_copy.unwrap_or(false) { Work::Copy } else { Work::Task };
         want.copied = Arc::default();
         let (serial, kind, trusted_bytes) = (want.serial, want.kind, want.trusted_bytes);
         let sink = sink.map(|file| Sink { file, copied: Arc::downgrade(&want.copied) });
-        tasks.push(StoreTask::Open { serial, blob, kind, trusted_bytes, is_whole, sink, trees });
+        self.tasks.push_for(
+            want.sink.as_ref(),
+            work,
+            StoreTask::Open { serial, blob, kind, trusted_bytes, is_whole, sink, trees },
+        );
     }
 
     pub(super) fn handle_opened(
@@ -250,6 +264,7 @@ impl Transfers {
             let message = "too many blobs are being received: try again when other jobs have ended".into();
             return self.fail_blob(now, swarm, blob, &Error { code: ErrorCode::Limit, message });
         }
+        self.wants.target(&blob).inspect(|target| swarm.set_target(target));
         match draft_values {
             Some(values) => swarm.planner.expect(now, &blob, values.into_iter().map(|(index, _)| index)),
             None => self.wants.apply_restriction(now, swarm, blob),
@@ -305,7 +320,7 @@ impl Transfers {
     /// Resets a blob's progress to zero, and its size to the trusted one.
     pub(super) fn reset_progress(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId) {
         let Some(want) = self.wants.get_mut(&blob) else { return };
-        want.unannounced.clear();
+
         swarm.announcer.cancel_update(&blob);
         let (lost_bytes, trusted_bytes) = (std::mem::take(&mut want.done_bytes), want.trusted_bytes);
         self.jobs.update_status(&want.jobs, |job| {
@@ -327,7 +342,11 @@ impl Transfers {
             return self.fail_blob(now, swarm, blob, &Error { code: ErrorCode::Io, message });
         };
         want.stage = Stage::Committing;
-        self.tasks.push(StoreTask::Commit(vec![PendingCommit { serial: want.serial, blob, staging }]));
+        self.tasks.push_for(
+            want.sink.as_ref(),
+            Work::Task,
+            StoreTask::Commit(vec![PendingCommit { serial: want.serial, blob, staging }]),
+        );
     }
 
     /// Handles a complete blob that entered the store without a transfer from peers.
@@ -365,7 +384,7 @@ impl Transfers {
     }
 
     fn finish(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId) {
-        self.announce_new_pieces(swarm);
+        swarm.announcer.flush(now, blob, &self.wants);
         let Some(want) = self.wants.remove(&blob) else { return };
         if want.keep_in_store && self.store.has_file(&blob).unwrap_or(false) {
             // The caller's file must not replace the stored copy.
@@ -440,6 +459,21 @@ impl Transfers {
             return;
         }
         self.restart(now, swarm, blob, Some(reader));
+    }
+
+    /// Lets the jobs that wait behind a sink on a stalled device go first.
+    pub(super) fn overtake_stalled(&mut self, now: u64, swarm: &mut Swarm, stalled: &[DeviceId]) {
+        let is_stalled =
+            |sink: &Option<File>| sink.as_ref().is_some_and(|sink| stalled.contains(&device_of(sink)));
+        let overtaking = self.wants.admitted().take_while(|_| !stalled.is_empty()).filter_map(|blob| {
+            let want =
+                self.wants.get(blob).filter(|want| want.stage == Stage::Active && is_stalled(&want.sink))?;
+            let first = want.deferred.iter().position(|demand| !is_stalled(&demand.sink))?;
+            (!swarm.reads.has_outboard_of(*blob)).then_some((*blob, first))
+        });
+        for (blob, first) in overtaking.collect::<Vec<_>>() {
+            self.restart(now, swarm, blob, Some(first));
+        }
     }
 
     /// Abandons a blob's transfer and queues it again. `first` is the index of a deferred job that goes

@@ -13,6 +13,7 @@ mod on_demand;
 mod patches;
 mod pieces;
 mod space;
+mod tasks;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -25,6 +26,7 @@ use velo_store::{StageKind, Store};
 
 use self::admission::Admission;
 use self::space::Turns;
+use self::tasks::Tasks;
 use super::handle::Shared;
 use super::job::{Job, PullRequest};
 use super::jobs::Jobs;
@@ -34,6 +36,7 @@ use super::task_queue::TaskQueue;
 use super::tree_packs::TreePacks;
 use super::wants::{Restriction, Stage, Wants};
 use super::withheld::Withheld;
+use crate::devices::{Devices, STORE, device_of};
 
 /// Minimum time without progress before a job is reported as waiting.
 pub(super) const WAITING_AFTER_US: u64 = 500_000;
@@ -50,9 +53,7 @@ pub(super) struct Transfers {
     /// Callers' files for blobs that their job has not added to the want list yet.
     sinks: HashMap<(JobId, BlobId), File>,
     store: Store,
-    tasks: Arc<TaskQueue<StoreTask>>,
-    /// A separate queue for copies between the store and callers' files, which can take minutes.
-    copy_tasks: Arc<TaskQueue<StoreTask>>,
+    tasks: Tasks,
     shared: Arc<Shared>,
 }
 
@@ -60,7 +61,7 @@ impl Transfers {
     pub(super) fn new(
         store: Store,
         tasks: Arc<TaskQueue<StoreTask>>,
-        copy_tasks: Arc<TaskQueue<StoreTask>>,
+        devices: Arc<Devices>,
         shared: Arc<Shared>,
     ) -> Self {
         Self {
@@ -69,9 +70,8 @@ impl Transfers {
             admission: Admission::default(),
             turns: Turns::default(),
             sinks: HashMap::new(),
+            tasks: Tasks { store: store.clone(), of_store: tasks, devices, shared: shared.clone() },
             store,
-            tasks,
-            copy_tasks,
             shared,
         }
     }
@@ -97,6 +97,7 @@ impl Transfers {
         job.on_demand = on_demand;
         job.priority = priority;
         job.has_sinks = !sinks.is_empty();
+        job.device = sinks.first().map_or(STORE, |(_, file)| device_of(file));
         // A blocked reader gets the error, because it can release its own holds.
         job.can_restart =
             !job.has_sinks && !tables_only && withheld.is_empty() && priority != Priority::Interactive;
@@ -308,15 +309,14 @@ impl Transfers {
         self.fail_jobs(now, swarm, running, &Error { code: ErrorCode::Cancelled, message });
     }
 
-    pub(super) fn stop_copies(&self) {
-        self.copy_tasks.close();
-    }
-
     pub(super) fn publish_if_due(&mut self, now: u64) {
         self.jobs.publish_if_due(now);
     }
 
     pub(super) fn tick(&mut self, now: u64, swarm: &mut Swarm) {
+        let stalled = self.tasks.devices.check();
+        self.overtake_stalled(now, swarm, &stalled);
+        swarm.planner.set_stalled_devices(stalled);
         self.find_sourceless(now, swarm);
         self.release_unwanted(now, swarm);
         self.update_copy_progress(now);

@@ -7,6 +7,7 @@ use velo_socket::Error;
 use velo_swarm::{Accusation, Blame, DropReason, Failure, Tag};
 
 use super::Transfers;
+use crate::devices::Work;
 use crate::engine::inbox::DraftChange;
 use crate::engine::store_tasks::{OutboardError, StoreTask, UncheckedOutboard};
 use crate::engine::swarm::{Fault, OutstandingRead, ReadPurpose, Swarm};
@@ -30,7 +31,7 @@ impl Transfers {
             sink,
             patch: want.patch.clone(),
         };
-        self.tasks.push(StoreTask::CheckOutboard { tag, outboard });
+        self.tasks.push_for(want.sink.as_ref(), Work::Task, StoreTask::CheckOutboard { tag, outboard });
     }
 
     pub(super) fn handle_checked_outboard(
@@ -59,6 +60,7 @@ impl Transfers {
                 want.target = Some(Arc::clone(&target));
                 want.size_error = None;
                 self.set_size(blob, Some(size_bytes));
+                swarm.set_target(&target);
                 swarm.planner.handle_outboard(now, tag);
                 if let Some(staging) = target.staging() {
                     let have = staging.have();
@@ -138,8 +140,7 @@ impl Transfers {
                     return;
                 };
                 if is_new {
-                    want.unannounced.push((index, hole));
-                    swarm.announcer.schedule_update(blob);
+                    swarm.announcer.add_piece(blob, (index, hole), swarm.planner.is_first_copy(tag));
                     if want.target.as_ref().is_some_and(|target| target.is_single_piece()) {
                         self.set_size(blob, Some(bytes));
                     }
@@ -175,21 +176,16 @@ impl Transfers {
     /// Handles the pieces that the owner of a draft has added, and those that it expects from peers.
     pub(crate) fn handle_draft_change(&mut self, now: u64, swarm: &mut Swarm, change: DraftChange) {
         let DraftChange { key, added, expected } = change;
-        let Some(want) = self.wants.get_mut(&key) else { return swarm.announcer.announce_stored(key) };
+        let Some(want) = self.wants.get(&key) else { return swarm.announcer.announce_stored(key) };
         // A want that becomes active reads the state of its draft.
         let Some(pieces) = want.size_bytes.map(Pieces::new).filter(|_| want.is_draft()) else { return };
-        want.unannounced.extend(added.iter().map(|index| (*index, false)));
-        swarm.announcer.schedule_update(key);
         for index in added {
+            swarm.announcer.add_piece(key, (index, false), true);
             if swarm.planner.handle_verified(now, &key, index) {
                 self.add_progress(now, key, None, pieces.len(index));
             }
         }
         swarm.planner.expect(now, &key, expected);
-    }
-
-    pub(crate) fn announce_new_pieces(&mut self, swarm: &mut Swarm) {
-        swarm.announcer.send_updates(&mut self.wants);
     }
 
     /// Records in the jobs' statuses that a holder did not deliver, so that velo-control can correct the

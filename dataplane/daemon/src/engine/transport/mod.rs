@@ -417,6 +417,10 @@ impl Transport {
     /// Advances the calibration, and applies its preference to the peers in this zone. `busy` means that
     /// reads are outstanding. Returns a new result to be saved.
     pub(super) fn calibrate(&mut self, now: u64, busy: bool) -> Option<CalibrationResult> {
+        // In a swarm the rate depends on the neighbours' pieces, and a trial would open a UDP path to each of them.
+        if self.connector.has_many_sources {
+            self.calibrator.postpone();
+        }
         let result = self.calibrator.tick(now, busy, &self.metrics.gauges);
         let tcp_rank = self.connector.local.tcp_rank;
         let rank = self.calibrator.prefers_tcp().then_some(tcp_rank);

@@ -14,7 +14,7 @@ use velo_fabric::rdma::{Rdma, RdmaOptions, limits};
 use velo_fabric::source::ThreadedSource;
 
 use crate::carrier::{PortCarrier, PortInfo};
-use crate::engine::fatal::AbortingServe;
+use crate::fatal::AbortingServe;
 use crate::serve::StoreServe;
 use crate::sizing;
 use crate::topology::{self, Core};

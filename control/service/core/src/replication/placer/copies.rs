@@ -140,7 +140,7 @@ impl Placer {
             tracing::debug!(%error, %id, "cannot release a copy; retrying later");
             // The pin may or may not exist, so the copy must be checked before it counts again.
             self.replication.keeper.lock().keep(now() + SWEEP_INTERVAL, id, Urgency::Background, 0);
-            tokio::time::sleep(TICK).await;
+            velo_runtime::tick(TICK).await;
         }
     }
 

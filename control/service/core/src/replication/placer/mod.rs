@@ -186,7 +186,7 @@ impl Placer {
             // A pin of the previous run may belong to an interrupted fetch, which must not displace its predecessor.
             while let Err(error) = self.verify_restored().await {
                 tracing::debug!(%error, "cannot check the copies that policies keep on this node yet");
-                tokio::time::sleep(TICK).await;
+                velo_runtime::tick(TICK).await;
             }
             self.refresh().await;
             tokio::join!(self.review_loop(), self.release_loop(), self.space_loop());
@@ -203,7 +203,7 @@ impl Placer {
             self.start_fetches();
             self.progress.notify_waiters();
             tokio::select! {
-                () = tokio::time::sleep(TICK) => {}
+                () = velo_runtime::tick(TICK) => {}
                 () = self.replication.changed.notified() => {}
                 () = self.names.written.notified() => {}
                 () = self.replication.policies.changed() => {}

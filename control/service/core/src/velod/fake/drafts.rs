@@ -60,7 +60,7 @@ impl Drafts {
                 return (Response::Ingested(vec![Ingested { blob, size_bytes }]), files);
             }
             DraftRequest::Values(_) => return (Response::Values(Vec::new()), files),
-            DraftRequest::Discard => return (Response::Done, files),
+            DraftRequest::Discard | DraftRequest::DirectFile => return (Response::Done, files),
         }
         (
             Response::Draft(DraftState {

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
@@ -86,12 +87,15 @@ impl Threads {
         let tasks = processes
             .iter()
             .flat_map(|process| process.join("task").read_dir().into_iter().flatten().flatten());
-        let states: String = tasks
-            .filter(|task| Some(&*task.file_name()) != own.file_name())
-            .filter_map(|task| {
-                fs::read_to_string(task.path().join("stat")).ok()?.rsplit_once(") ")?.1.chars().next()
-            })
-            .collect();
-        Self { is_blocked: states.contains('D'), is_runnable: states.contains('R') }
+        let mut states = Self::default();
+        for task in tasks.filter(|task| Some(&*task.file_name()) != own.file_name()) {
+            // The state follows the id and the name, which has at most 16 bytes.
+            let mut head = [0; 32];
+            let _ = fs::File::open(task.path().join("stat")).and_then(|mut stat| stat.read_exact(&mut head));
+            let state = head.iter().rposition(|byte| *byte == b')').and_then(|end| head.get(end + 2));
+            states.is_blocked |= state == Some(&b'D');
+            states.is_runnable |= state == Some(&b'R');
+        }
+        states
     }
 }

@@ -31,7 +31,9 @@ use self::host::{Host, Threads};
 use self::window::{Path, Sample, Window};
 
 /// The interval at which the states of threads are sampled.
-const THREAD_INTERVAL: Duration = Duration::from_millis(330);
+const THREAD_INTERVAL: Duration = Duration::from_millis(430);
+/// The age of a sample at which the next is taken while processors are short. Measuring would add to the shortage.
+const SPARING_INTERVAL: Duration = Duration::from_secs(9);
 /// The time after the last sign of a transfer for which the node keeps measuring.
 const ACTIVE_TIME: Duration = Duration::from_secs(5);
 /// The time for which refusals still slow the reads from an origin, through pauses and fewer connections.
@@ -99,10 +101,16 @@ impl Causes {
         &self.cluster.profile.name
     }
 
+    fn is_sparing(&self) -> bool {
+        let is_recent =
+            self.state.lock().window.0.back().is_some_and(|sample| sample.at.elapsed() < SPARING_INTERVAL);
+        is_recent && self.state.lock().window.lacks_processors()
+    }
+
     /// Samples the threads until it is dropped.
     pub(super) async fn watch_threads(&self) {
         let processes = Arc::new(self.state.lock().processes.clone());
-        if processes.is_empty() {
+        if processes.is_empty() || self.is_sparing() {
             return std::future::pending().await;
         }
         loop {
@@ -125,6 +133,9 @@ impl Causes {
             }
             state.processes.clone()
         };
+        if self.is_sparing() {
+            return;
+        }
         let socket = self.cluster.paths.socket();
         let (processes, host, sockets, at) = joined(spawn_blocking(move || {
             if processes.first().is_none_or(|process| !process.exists()) {
@@ -295,7 +306,7 @@ impl Causes {
     }
 
     async fn ask(&self, node: NodeId) -> Option<Report> {
-        self.cluster.roster().get(&node).filter(|entry| entry.member.record.runs_at_least(Release(0, 17)))?;
+        self.cluster.runs_at_least(&node, Release(0, 17)).then_some(())?;
         match self.cluster.peers().request(node, &PeerRequest::Strain, QUERY_TIMEOUT).await.ok()? {
             PeerResponse::Overview(json) => serde_json::from_str(&json).ok(),
             _ => None,

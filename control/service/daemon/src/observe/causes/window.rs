@@ -129,6 +129,11 @@ impl Window {
         Some(Cause::new(kind, node, evidence))
     }
 
+    /// Whether the strain is a shortage of processors.
+    pub(super) fn lacks_processors(&self) -> bool {
+        self.strain("").is_some_and(|cause| cause.kind == CauseKind::Processor)
+    }
+
     fn busiest_disk(&self) -> Option<String> {
         let busy = |name: &String| {
             self.time_percent(|sample| 1000 * sample.host.disk_busy_ms.get(name).copied().unwrap_or(0))

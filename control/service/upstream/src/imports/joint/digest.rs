@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use velo_core::drafts::Draft;
 use velo_core::velod::VelodError;
@@ -15,6 +16,15 @@ use super::super::download::Download;
 /// Maximum number of pieces that one blocking task reads or hashes.
 const BATCH_PIECES: usize = 4;
 
+/// A low estimate of the speed of a digest.
+const BYTES_PER_S: u64 = 500_000_000;
+
+/// Returns the time for which a complete node with this rank leaves the digest to others. One stands by at once, in case
+/// the appointed node is slow. Their number doubles whenever a digest should have ended.
+pub(super) fn standby_delay(rank: usize, size_bytes: u64) -> Duration {
+    Duration::from_secs(1 + size_bytes / BYTES_PER_S) * (rank + 1).ilog2()
+}
+
 /// Consecutive pieces in the first `len` buffers.
 #[derive(Default)]
 struct Batch {
@@ -23,14 +33,19 @@ struct Batch {
 }
 
 /// Succeeds once the draft is known to match every digest that the server has. `remote` asks a bucket for its checksum.
+/// The hashing starts after `turn`.
 pub(super) async fn verify(
     download: Arc<Download>,
     draft: Arc<Draft>,
     size_bytes: u64,
     remote: Option<Remote>,
+    turn: impl Future<Output = ()>,
 ) -> Result<(), ImportError> {
     let file = &download.access.file;
     let mut digest = download.access.expected_digest(remote).await?;
+    if !digest.is_none() {
+        turn.await;
+    }
     let (count, mut next) = (Pieces::new(size_bytes).count(), 0);
     let (mut ready, mut spare) = (Batch::default(), Batch::default());
     // A digest is serial and limits a fast download. So another thread reads the next pieces meanwhile.

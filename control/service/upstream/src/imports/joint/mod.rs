@@ -3,7 +3,7 @@
 //! The node reports to the file's board ([`velo_peers::drafts`]), downloads the runs that it is given (`runs.rs`), and
 //! signs their chaining values (`notes.rs`). velod fetches the other pieces from peers, and verifies them by the values
 //! that their readers have signed. One node checks the server's digest (`digest.rs`) and signs the mapping. If it is
-//! late, any node that has all pieces does so.
+//! late, a few nodes that have all pieces do so.
 
 mod digest;
 mod notes;
@@ -14,12 +14,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use velo_core::drafts::{Draft, DraftError, Progress};
 use velo_object::{BlobId, Failure, FailureCode, PIECE_BYTES, Pieces};
 use velo_origin_client::{Remote, RemoteError, redact_url};
-use velo_peers::drafts::{Capacity, End, PieceRanges, Reply, Source};
+use velo_peers::drafts::{Capacity, End, PieceRanges, Reply, Segment, Source};
 use velo_runtime::task::scoped;
 
 use self::notes::Notes;
@@ -33,6 +34,8 @@ use super::witnesses::Reach;
 
 /// Time for which a node with all pieces waits for the mapping before it checks the digest itself.
 const VERIFIER_GRACE: Duration = Duration::from_secs(1);
+/// The time between two looks at the pieces from peers: while a reader or the end is near, and at most.
+const UPDATE_INTERVALS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
 
 /// Downloads the wanted pieces of a file, and returns once a member has all of it. Without `reads`, the node only
 /// fetches the pieces that others download.
@@ -96,6 +99,12 @@ struct Joint {
     notes: Notes,
     tasks: JoinSet<Event>,
     check: Check,
+    /// Signals that the board has chosen this node for the check.
+    appointed: Arc<Notify>,
+    segments: mpsc::Receiver<Segment>,
+    reported_at: Instant,
+    /// Whether something has happened since then that the board should know.
+    has_news: bool,
     started: Instant,
     complete_since: Option<Instant>,
     /// The mapping that another node has signed.
@@ -128,6 +137,10 @@ impl Joint {
             notes,
             tasks: JoinSet::new(),
             check: Check::NotStarted,
+            appointed: Arc::default(),
+            segments: context.hosts.boards.listen(*key.as_bytes()),
+            reported_at: Instant::now(),
+            has_news: false,
             started: Instant::now(),
             complete_since: None,
             mapped: None,
@@ -142,17 +155,24 @@ impl Joint {
     async fn run(&mut self) -> Result<Mapped, ImportError> {
         let mut progress = None;
         loop {
-            let reported_at = Instant::now();
             let wanted = self.download.wants.lock().wanted(self.pieces.count());
-            self.publish_downloaded();
-            let mut reply = self.report(&wanted, progress.as_ref()).await;
-            if let Some(mapped) = self.handle_reply(&mut reply).await? {
-                return Ok(mapped);
+            while let Some(mut reply) = self.notes.participant.next_relayed() {
+                if let Some(mapped) = self.handle_reply(&mut reply).await? {
+                    return Ok(mapped);
+                }
+            }
+            let mut granted = Vec::new();
+            if progress.is_none() || Instant::now() >= self.report_due() {
+                self.publish_downloaded();
+                let mut reply = self.report(&wanted, progress.as_ref()).await;
+                if let Some(mapped) = self.handle_reply(&mut reply).await? {
+                    return Ok(mapped);
+                }
+                granted = reply.granted;
             }
             // The update reserves the space, so it precedes the runs.
             let updated = progress.insert(self.update(&wanted).await?);
-            let missing = reply
-                .granted
+            let missing = granted
                 .into_iter()
                 .filter(|run| run.end <= updated.have.len() && !updated.have.contains_all(run.clone()));
             if let Some(runs) = &mut self.runs {
@@ -163,7 +183,7 @@ impl Joint {
             {
                 return Ok(mapped);
             }
-            self.wait(reported_at).await?;
+            self.wait(self.update_interval(&wanted)).await?;
         }
     }
 
@@ -173,6 +193,7 @@ impl Joint {
             .metrics
             .origin_needed_bytes
             .inc_by(downloaded.iter().map(|(index, _)| self.pieces.len(*index)).sum());
+        self.context.metrics.origin_write_lock.inc_by(self.draft.take_exclusive_time().as_micros() as u64);
         self.notes.add_downloaded(downloaded);
     }
 
@@ -206,7 +227,11 @@ impl Joint {
         report.end = self.end.take();
         let reader =
             self.context.delegator.reader(&self.download.access.file.url).filter(|_| self.remote.is_none());
-        self.context.hosts.report(*self.key.as_bytes(), reader, report).await
+        self.reported_at = Instant::now();
+        self.has_news = false;
+        let reply = self.context.hosts.report(*self.key.as_bytes(), reader, report).await;
+        self.notes.participant.record_round_trip(self.reported_at.elapsed());
+        reply
     }
 
     /// Returns a mapping if the rest of the file should be fetched by its id.
@@ -220,6 +245,7 @@ impl Joint {
             .map_err(|error| self.error(error))?;
         let file_key = self.download.access.file.key();
         if reply.is_verifier {
+            self.appointed.notify_one();
             self.start_check();
         }
         if reply.is_first && self.context.hosts.members().len() > Reach::Near as usize {
@@ -272,8 +298,12 @@ impl Joint {
         if self.check == Check::NotStarted {
             self.check = Check::Running;
             let (download, draft) = (Arc::clone(&self.download), Arc::clone(&self.draft));
+            let delay =
+                digest::standby_delay(self.notes.peers.rank(self.key.as_bytes()), self.pieces.size_bytes());
+            let appointed = Arc::clone(&self.appointed);
+            let turn = async move { _ = tokio::time::timeout(delay, appointed.notified()).await };
             self.tasks.spawn(scoped(
-                digest::verify(download, draft, self.pieces.size_bytes(), self.remote.clone())
+                digest::verify(download, draft, self.pieces.size_bytes(), self.remote.clone(), turn)
                     .map(Event::Verified),
             ));
         }
@@ -312,10 +342,32 @@ impl Joint {
         Ok(Some(mapped))
     }
 
-    /// Waits until the next report is due.
-    async fn wait(&mut self, reported_at: Instant) -> Result<(), ImportError> {
-        let [soonest, mut due] = self.notes.participant.intervals().map(|interval| reported_at + interval);
+    fn report_due(&self) -> Instant {
+        let [soonest, idle] = self.notes.participant.intervals();
+        // The first pieces of a slow run should not wait for its last.
+        self.reported_at
+            + if self.has_news || self.end.is_some() || self.draft.has_downloaded() { soonest } else { idle }
+    }
+
+    /// Returns a quarter of the time that the missing pieces should take, unless a reader waits for them.
+    fn update_interval(&self, wanted: &Wanted) -> Duration {
+        let [shortest, longest] = UPDATE_INTERVALS;
+        let missing = self.pieces.count() - self.draft.count();
+        if wanted.urgent > 0 || self.download.arrivals.has_readers() {
+            return shortest;
+        }
+        if missing == 0 {
+            return longest;
+        }
+        let remaining = self.started.elapsed().mul_f64(missing as f64 / self.draft.count().max(1) as f64);
+        (remaining / 4).clamp(shortest, longest)
+    }
+
+    /// Waits until the next report or update is due, or a segment has arrived.
+    async fn wait(&mut self, update_interval: Duration) -> Result<(), ImportError> {
+        let update_due = Instant::now() + update_interval;
         loop {
+            let due = self.report_due().min(update_due);
             let next_run = async {
                 match &mut self.runs {
                     Some(runs) => runs.next().await,
@@ -330,10 +382,14 @@ impl Joint {
                     Event::Verified(result) => self.check = result.map(|()| Check::Passed)?,
                     Event::Found(mapped) => self.end = mapped.map(|mapped| End::Mapped(mapped.1)).or(self.end.take()),
                 },
+                Some(segment) = self.segments.recv() => {
+                    self.notes.participant.add_segment(segment);
+                    return Ok(());
+                }
                 () = sleep_until(due) => return Ok(()),
                 () = self.download.wants_changed.notified() => {}
             }
-            due = soonest;
+            self.has_news = true;
         }
     }
 

@@ -62,10 +62,8 @@ impl Cgroup {
     /// Lowers the limit to the anonymous memory plus [`HEADROOM`], or as close to that as the kernel can
     /// reclaim.
     fn squeeze(&self) -> io::Result<()> {
-        let statistics = fs::read_to_string(self.dir.join("memory.stat"))?;
-        let key = if self.version_1 { "rss " } else { "anon " };
-        let anonymous = statistics.lines().find_map(|line| line.strip_prefix(key)?.parse::<u64>().ok());
-        let anonymous = anonymous.ok_or_else(|| io::Error::other("memory.stat has no anonymous memory"))?;
+        let anonymous = self.statistic(if self.version_1 { "rss" } else { "anon" })?;
+
         let mut headroom = HEADROOM;
         loop {
             match self.limit(&(anonymous + headroom).to_string()) {
@@ -73,6 +71,13 @@ impl Cgroup {
                 result => return result,
             }
         }
+    }
+
+    /// Returns a value of `memory.stat`.
+    pub fn statistic(&self, key: &str) -> io::Result<u64> {
+        let statistics = fs::read_to_string(self.dir.join("memory.stat"))?;
+        let value = statistics.lines().find_map(|line| line.strip_prefix(key)?.trim_start().parse().ok());
+        value.ok_or_else(|| io::Error::other(format!("memory.stat has no {key}")))
     }
 
     /// Removes the limit.

@@ -6,6 +6,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use velo_fabric::loading::Readiness;
+use velo_fabric::ring::Waker;
 use velo_fabric::{ReadKind, Refusal, Serve, Served};
 use velo_object::{BlobId, NodeId};
 
@@ -27,9 +29,14 @@ impl Drop for AbortOnPanic {
 }
 
 /// Wraps a [`Serve`] so that a panic on a fabric's own threads also aborts the process.
-pub(super) struct AbortingServe(pub(super) Arc<dyn Serve>);
+pub(crate) struct AbortingServe(pub(crate) Arc<dyn Serve>);
 
 impl Serve for AbortingServe {
+    fn prepare(&self, blob: &BlobId, read_kind: ReadKind, range: Range<u64>, waker: &Waker) -> Readiness {
+        let _guard = AbortOnPanic;
+        self.0.prepare(blob, read_kind, range, waker)
+    }
+
     fn serve(
         &self,
         peer: NodeId,

@@ -1,0 +1,126 @@
+//! Leaves slow peers for the server, as long as that is measurably faster.
+//!
+//! A node cannot see whether its peers or its own disk and link are the limit. So it downloads a few of the pieces that
+//! it waits for, and goes on only if its total rate has at least doubled. The board grants those runs like any others.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use super::PieceRanges;
+
+/// A wait for peers that ends within this time is not worth a second download.
+const MIN_WAIT_S: f64 = 15.0;
+/// The time for which the peers are measured, multiplied by the square of the number of participants when this node came.
+/// The pieces that one node downloads reach all, so only the first few need to try.
+const PATIENCE: Duration = Duration::from_millis(500);
+const MIN_SPEEDUP: f64 = 2.0;
+/// The factor for the length of the next trial after a success, and for the patience after a failure.
+const GROWTH: u32 = 4;
+/// The first trial has at most 1/n of the awaited pieces.
+const TRIAL_SHARE: u64 = 32;
+const MIN_TRIAL_PIECES: u64 = 4;
+const MAX_TRIAL_PIECES: u64 = 4096;
+
+#[derive(Debug)]
+struct Trial {
+    pieces: PieceRanges,
+    length: u64,
+    /// The rate without the server, in pieces per second.
+    usual_rate: f64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Detour {
+    /// The start of the measurement, and the number of pieces that were here then.
+    since: Option<(Instant, u64)>,
+    trial: Option<Trial>,
+    fewest_participants: Option<u32>,
+    failures: u32,
+}
+
+impl Detour {
+    /// Returns the `awaited` pieces to download now. `present` counts the pieces that are here.
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        awaited: &PieceRanges,
+        present: u64,
+        participants: u32,
+    ) -> Vec<Range<u64>> {
+        let rank =
+            *self.fewest_participants.insert(participants.min(self.fewest_participants.unwrap_or(u32::MAX)));
+        let (since, earlier) = *self.since.get_or_insert((now, present));
+        let elapsed = now.duration_since(since);
+        let rate = present.saturating_sub(earlier) as f64 / elapsed.as_secs_f64();
+        let backlog: u64 = awaited.iter().map(|range| range.end - range.start).sum();
+        let patience = PATIENCE.saturating_mul(
+            rank.max(2).saturating_pow(2).saturating_mul(GROWTH.saturating_pow(self.failures)),
+        );
+        let next = match &self.trial {
+            _ if backlog == 0 => None,
+            Some(trial) => {
+                let rest: Vec<_> = trial.pieces.intersection(awaited).collect();
+                if !rest.is_empty() && elapsed.as_secs_f64() * trial.usual_rate < trial.length as f64 {
+                    return rest;
+                }
+                let is_faster = rest.is_empty() && rate >= MIN_SPEEDUP * trial.usual_rate;
+                self.failures += u32::from(!is_faster);
+                is_faster.then_some((trial.length * u64::from(GROWTH), trial.usual_rate))
+            }
+            None if elapsed < patience => return Vec::new(),
+            None => (rate > 0.0 && backlog as f64 > rate * MIN_WAIT_S)
+                .then_some(((2 * rate as u64).min(backlog / TRIAL_SHARE), rate)),
+        };
+        self.since = Some((now, present));
+        self.trial = next.map(|(length, usual_rate)| {
+            let length = length.clamp(MIN_TRIAL_PIECES, MAX_TRIAL_PIECES);
+            Trial { pieces: first_pieces(awaited, length).collect(), length, usual_rate }
+        });
+        self.trial.iter().flat_map(|trial| trial.pieces.iter().cloned()).collect()
+    }
+}
+
+/// Returns the ranges of the `count` lowest pieces.
+pub(super) fn first_pieces(pieces: &PieceRanges, mut count: u64) -> impl Iterator<Item = Range<u64>> {
+    pieces.iter().map_while(move |range| {
+        let length = count.min(range.end - range.start);
+        count -= length;
+        (length > 0).then_some(range.start..range.start + length)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds for 1000 pieces, and the number from the server. The limits are pieces in each quarter second.
+    fn fetch(from_peers: usize, total: usize) -> (u32, usize) {
+        let start = Instant::now();
+        let mut detour = Detour::default();
+        let mut missing: Vec<u64> = (0..1000).collect();
+        let mut downloaded = 0;
+        let mut steps = 0;
+        while !missing.is_empty() {
+            let awaited = missing.iter().map(|index| *index..index + 1).collect();
+            let due = detour.update(
+                start + Duration::from_millis(250) * steps,
+                &awaited,
+                1000 - missing.len() as u64,
+                2,
+            );
+            let due: Vec<u64> = due.into_iter().flatten().take(total).collect();
+            missing.retain(|index| !due.contains(index));
+            missing.truncate(missing.len().saturating_sub(from_peers.min(total - due.len())));
+            downloaded += due.len();
+            steps += 1;
+        }
+        (steps / 4, downloaded)
+    }
+
+    #[test]
+    fn the_server_is_used_only_while_it_helps() {
+        assert!(matches!(fetch(1, 50), (..=9, _)), "a slow peer");
+        assert!(matches!(fetch(1, 1), (250, ..=32)), "this node is the limit");
+        assert_eq!(fetch(25, 500), (10, 0), "the peers are quick enough");
+    }
+}

@@ -1,0 +1,50 @@
+//! Runs of pieces, which a fast transfer chooses at once: a rare piece, and the next ones that the same neighbour has.
+//!
+//! The search is then paid once for the run, and the reads in flight go to a few neighbours instead of all. Each piece
+//! is still requested, verified and passed on by itself.
+
+use velo_object::PIECE_BYTES;
+
+use crate::blob::{Blob, BlobSlot, Phase};
+use crate::source::{Source, SourceSlot};
+
+const MAX_PIECES: u64 = 16;
+/// A run takes at most this long at the node's rate.
+const RUN_US: u64 = 2_000;
+/// The least number of runs in flight.
+const MIN_CONCURRENT_RUNS: u64 = 16;
+
+/// Returns the length of the runs that a node reads from its neighbours.
+pub(crate) fn length(bytes_per_s: u64, budget_bytes: u64) -> u64 {
+    ((bytes_per_s / 1_000_000 * RUN_US).min(budget_bytes / MIN_CONCURRENT_RUNS) / PIECE_BYTES)
+        .clamp(1, MAX_PIECES)
+}
+
+/// The rest of the run that is being requested.
+#[derive(Debug)]
+pub(crate) struct Run {
+    pub(crate) source: SourceSlot,
+    pub(crate) slot: BlobSlot,
+    last: u64,
+    remaining: u64,
+}
+
+impl Run {
+    /// Returns the rest of a run that begins with `first`.
+    pub(crate) fn after(source: SourceSlot, slot: BlobSlot, first: u64, length: u64) -> Self {
+        Self { source, slot, last: first, remaining: length - 1 }
+    }
+
+    /// Takes the next piece that is needed, and that the source can serve.
+    pub(crate) fn next_piece(&mut self, now: u64, blob: &Blob, source: &Source) -> Option<u64> {
+        self.remaining = self.remaining.checked_sub(1)?;
+        let is_sound = blob.phase == Phase::Open
+            && source.is_in_zone()
+            && blob.corruption.items(&source.node).is_empty();
+        let holder = blob
+            .holder(self.source)
+            .filter(|holder| is_sound && holder.is_puller && holder.is_eligible(now, blob.size))?;
+        self.last = blob.next_available(holder, self.last + 1)?;
+        Some(self.last)
+    }
+}
