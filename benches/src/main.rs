@@ -8,6 +8,7 @@ mod builds;
 mod ceiling;
 mod chart;
 mod containers;
+mod coordination;
 mod engine;
 mod env;
 mod fabrics;
@@ -48,6 +49,8 @@ enum Area {
     Transfer,
     /// Processor and lock time of each stage of a transfer, and the computed rate and cores of a large host.
     Ceiling,
+    /// The engine and sessions at 100 Gbit/s with 32 neighbours, and a board with 500 nodes, without the payload.
+    Coordination,
     /// A large file between memory tiers, compared with an earlier release and with Mooncake.
     Memory,
     /// A million files, 100,000 names, a sparse image of 100 GiB, and the memory of an idle node.
@@ -106,6 +109,7 @@ impl Area {
         match self {
             Self::Transfer => ("transfer", false, transfer::measure),
             Self::Ceiling => ("ceiling", false, ceiling::measure),
+            Self::Coordination => ("coordination", true, coordination::measure),
             Self::Memory => ("memory", false, memory::measure),
             Self::Scale => ("scale", false, scale::measure),
             Self::Kernels => ("kernels", true, kernels::measure),

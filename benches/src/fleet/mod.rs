@@ -43,7 +43,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         if report.is_selected(&web) && [QUICK, MEDIUM].contains(&setting) {
             let runs =
                 (0..count).map(|number| fleet.get_from_web(number)).collect::<anyhow::Result<Vec<_>>>()?;
-            add_rows(report, &web, setting, &runs, Some([[1.45, 1.15], [1.1, 1.0]]));
+            add_rows(report, &web, setting, &runs, Some([[1.3, 1.1], [1.1, 1.0]]));
         }
         if report.is_selected(&seed) {
             let runs =
@@ -54,7 +54,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
                 &seed,
                 setting,
                 &runs,
-                (setting == MEDIUM).then_some([[1.3, 1.1], [1.15, 1.02]]),
+                (setting == MEDIUM).then_some([[1.25, 1.1], [1.15, 1.02]]),
             );
             compare_with_simulator(report, &seed, setting, &runs);
             if [QUICK, LARGE].contains(&setting) {
@@ -121,7 +121,7 @@ fn compare_with_libtorrent(report: &mut Report, name: &str, hosts: &Hosts, runs:
             let busy_percent = median_of(&theirs, |run| run.busy_percent);
             let against = format!("libtorrent: {their_s:.1} s, machine {busy_percent:.0} % busy");
             let thresholds =
-                if hosts.setting == LARGE { Thresholds::new(1.2, 2.0) } else { Thresholds::new(0.0, 1.0) };
+                if hosts.setting == LARGE { Thresholds::new(1.3, 2.0) } else { Thresholds::new(0.0, 1.0) };
             report.ratio(&format!("{name}: time"), (own_s, "s"), against, their_s / own_s, thresholds);
         }
         Err(error) => report.note(format!("libtorrent (python3-libtorrent): {error:#}")),

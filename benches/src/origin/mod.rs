@@ -9,6 +9,7 @@ mod download;
 mod footprint;
 mod ranges;
 mod scaling;
+mod serial;
 mod server;
 mod times;
 mod upload;
@@ -34,6 +35,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let origin = Origin::start(scratch.path(), content)?;
         let count = if quick { 1 } else { 5 };
         times::measure(report, &origin, count)?;
+        serial::measure(report, &origin, count)?;
         upload::measure(report, &origin, count)?;
         scaling::measure(report, &origin, if quick { 200 } else { 10_000 }, count)?;
         footprint::measure(report, &origin)?;

@@ -121,6 +121,11 @@ impl Origin {
 
     /// Starts empty nodes that read over this link, each with a hub endpoint and an S3 endpoint.
     pub fn cluster(&self, link: Link, nodes: usize) -> anyhow::Result<Cluster> {
+        Ok(Cluster::start_with(nodes, &self.settings(link)?))
+    }
+
+    /// Returns the settings of those nodes.
+    pub fn settings(&self, link: Link) -> anyhow::Result<Settings> {
         // The hub's files are on another host, as those of the public one are.
         let extra = format!(
             "[origin]\nendpoint = '{}'\n[hub]\nlisten = '127.0.0.1:0'\nupstream = 'https://localhost:{}'\n\
@@ -128,10 +133,7 @@ impl Origin {
             link.url(),
             link as u16
         );
-        Ok(Cluster::start_with(
-            nodes,
-            &Settings { extra, environment: self.environment()?, ..Settings::default() },
-        ))
+        Ok(Settings { extra, environment: self.environment()?, ..Settings::default() })
     }
 
     /// Waits until the server has stopped sending.

@@ -1,4 +1,4 @@
-//! The area `swarm`: distribution to up to 2,000 simulated nodes and to real nodes with rate-limited links.
+//! The area `swarm`: distribution to up to 512 simulated nodes and to real nodes with rate-limited links.
 //! Also simulates membership, the directory and replication.
 
 mod directory;

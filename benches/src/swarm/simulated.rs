@@ -1,4 +1,4 @@
-//! Simulates distributing 140 GB from one node to many, with velod's planner.
+//! Simulates distributing a file from one node to many, piece by piece, with velod's planner and announcements.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,17 +11,10 @@ use velo_tests::sim::swarm::{FinalState, GBIT, Outcome, Scenario, World, chaos};
 use crate::chart::{self, Curve, Scale};
 use crate::report::Report;
 
-const BYTES: u64 = 140_000_000_000;
+/// A shard of a model. The start of a swarm takes a fixed time, so larger content comes closer to the bound.
+const BYTES: u64 = 20_000_000_000;
 const RATE: f64 = 100.0 * GBIT;
-
-/// Number of nodes and scheduling unit in MiB. From 512 nodes on, a unit is larger than a piece.
-const SWARMS: [(usize, u64); 4] = [(8, 1), (64, 1), (512, LARGEST_MIB), (2000, LARGEST_MIB)];
-const LARGEST_MIB: u64 = 32;
-
-/// Returns the maximum number of units in flight per node: 512 MiB, but at least 16 units.
-fn in_flight(unit_mib: u64) -> u64 {
-    (512 / unit_mib).max(16)
-}
+const SWARMS: [usize; 3] = [8, 64, 512];
 
 struct Run {
     setting: Scenario,
@@ -48,11 +41,11 @@ fn run_all(report: &mut Report, plans: Vec<(String, Scenario)>) -> anyhow::Resul
     });
     let mut runs = Vec::new();
     for ((name, setting), (outcome, elapsed)) in plans.into_iter().zip(outcomes) {
-        let (unit, bound_s) = (setting.unit_bytes >> 20, setting.bound_s());
+        let bound_s = setting.bound_s();
         let makespan_s =
             outcome.makespan_s(&setting).with_context(|| format!("{name}: a healthy node did not finish"))?;
         report.note(format!(
-            "{name}: {makespan_s:.2} s, of which {bound_s:.2} s are the bound; scheduled in units of {unit} MiB; simulated in {:.0} s",
+            "{name}: {makespan_s:.2} s, of which {bound_s:.2} s are the bound; simulated in {:.0} s",
             elapsed.as_secs_f64()
         ));
         runs.push((name, Run { setting, outcome, makespan_s, bound_s }));
@@ -62,19 +55,16 @@ fn run_all(report: &mut Report, plans: Vec<(String, Scenario)>) -> anyhow::Resul
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let swarms = if quick { &SWARMS[..2] } else { &SWARMS[..] };
-    let setting = |nodes, unit: u64| {
-        let unit = if quick { LARGEST_MIB } else { unit };
-        Scenario::one_zone(1, BYTES, nodes, RATE).in_units_of(unit << 20, in_flight(unit))
-    };
+    let setting = |nodes| Scenario::one_zone(1, if quick { BYTES / 2 } else { BYTES }, nodes, RATE);
     let one_zone = |nodes| format!("simulated, {nodes} nodes in one zone: time / bound");
     let zones = "simulated, 3 zones of 8 nodes: copies over a WAN link";
     let lossy = if quick { 64 } else { 512 };
     let failures = format!("simulated, {lossy} nodes, 10 % lost, 5 % slow: time / bound");
 
     let mut plans: Vec<(String, Scenario)> =
-        swarms.iter().map(|&(nodes, unit)| (one_zone(nodes), setting(nodes, unit))).collect();
-    plans.push((zones.to_owned(), setting(24, 1).three_zones()));
-    plans.push((failures.clone(), setting(lossy, LARGEST_MIB).with_failures()));
+        swarms.iter().map(|&nodes| (one_zone(nodes), setting(nodes))).collect();
+    plans.push((zones.to_owned(), setting(24).three_zones()));
+    plans.push((failures.clone(), setting(lossy).with_failures()));
     plans.retain(|(name, _)| report.is_selected(name));
     let mut curve = Vec::new();
     for (name, run) in run_all(report, plans)? {
@@ -127,7 +117,7 @@ fn draw(report: &mut Report, runs: &[(usize, Run)]) -> anyhow::Result<()> {
         curve("the bound", &|(_, run)| run.bound_s),
         curve("all from the source", &|(nodes, run)| *nodes as f64 * run.setting.size_bytes as f64 / RATE),
     ];
-    let title = "140 GB from one node of 100 Gbit/s to many, in seconds (simulated)";
+    let title = "20 GB from one node of 100 Gbit/s to many, in seconds (simulated)";
     let path = chart::write("swarm", title, "nodes", Scale::Decades(0, 5), &points, &curves)?;
     if !rasterise(&path) {
         report.note("rsvg-convert (Debian: librsvg2-bin) is missing: the chart is an SVG only");
