@@ -415,12 +415,17 @@ impl Node {
 
     /// Returns a metric of velo-control by its full name with labels, or 0 if it does not exist.
     pub fn metric(&self, name: &str) -> u64 {
+        self.exact_metric(name) as u64
+    }
+
+    /// Like [`Self::metric`], with the fraction.
+    pub fn exact_metric(&self, name: &str) -> f64 {
         let url = format!("http://{}/metrics", self.http().expect("velo-control runs"));
         let token = format!("Bearer {}", self.token());
         let (_, _, text) = services::http("GET", &url, &[("Authorization", &token)], b"");
         let text = String::from_utf8_lossy(&text).into_owned();
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.and_then(|value| value.trim().parse::<f64>().ok()).map_or(0, |value| value as u64)
+        line.and_then(|value| value.trim().parse::<f64>().ok()).unwrap_or(0.0)
     }
 
     /// The end of the node's log.

@@ -68,7 +68,7 @@ fn fetch(cluster: &Cluster, url: &str, is_tier: bool) -> anyhow::Result<()> {
 fn stage_microseconds(node: &Node) -> [u64; 2] {
     [
         node.counter("store_write_lock_microseconds_total")
-            + node.metric("velo_control_origin_write_lock_microseconds_total"),
+            + (node.exact_metric("velo_control_origin_write_lock_seconds_total") * 1e6) as u64,
         node.counter("thread_cpu_microseconds_total{thread=\"engine\"}"),
     ]
 }

@@ -85,7 +85,7 @@ mod tests {
         }
         run("sound", false).expect("no panic");
         let mut child = Command::new(std::env::current_exe().expect("path of the test executable"));
-        child.args(["--exact", "engine::fatal::tests::a_panic_ends_the_process_and_a_return_does_not"]);
+        child.args(["--exact", "fatal::tests::a_panic_ends_the_process_and_a_return_does_not"]);
         let output = child.env(CHILD, "1").output().expect("run");
         let signal = std::os::unix::process::ExitStatusExt::signal(&output.status);
         assert_eq!(signal, Some(6), "{}", String::from_utf8_lossy(&output.stderr));

@@ -25,6 +25,13 @@ pub enum Readiness {
 }
 
 impl Readiness {
+    /// Cancels a read that its device has not started.
+    pub(crate) fn give_up_if_queued(&mut self) {
+        if matches!(self, Self::Loading(loading) if !loading.has_started.load(Ordering::Relaxed)) {
+            *self = Self::Stalled;
+        }
+    }
+
     /// Returns the total time for which the request may wait, or `None` if it can be served.
     pub(crate) fn patience(&self) -> Option<Duration> {
         match self {

@@ -53,6 +53,20 @@ pub fn parallel_map<T: Send, E: Send>(
     buffers: &Buffers,
     job: &Job<'_, T, E>,
 ) -> Result<Vec<(u64, T)>, E> {
+    // One piece does not pay for the start of a thread.
+    parallel_map_files(count, (threads as u64).min(count / 2) as usize, buffers, job)
+}
+
+/// Like [`parallel_map`], for long jobs. Each may get a thread of its own.
+///
+/// # Errors
+/// Stops at the first error of a job and returns it.
+pub fn parallel_map_files<T: Send, E: Send>(
+    count: u64,
+    threads: usize,
+    buffers: &Buffers,
+    job: &Job<'_, T, E>,
+) -> Result<Vec<(u64, T)>, E> {
     let next = AtomicU64::new(0);
     let failed = AtomicBool::new(false);
     let work = || {
@@ -76,7 +90,7 @@ pub fn parallel_map<T: Send, E: Send>(
         buffers.put(buffer);
         result.map(|()| results)
     };
-    let workers = (threads as u64).min(count / 2).saturating_sub(1);
+    let workers = (threads as u64).min(count).saturating_sub(1);
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
         let mut all_results = work()?;

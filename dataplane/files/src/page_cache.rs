@@ -8,8 +8,6 @@ use std::sync::LazyLock;
 
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
-use crate::stamp::is_on_tmpfs;
-
 static NULL: LazyLock<Option<File>> = LazyLock::new(|| File::options().write(true).open("/dev/null").ok());
 
 /// Whether both ends of a range are in memory. It does not block. A file system that cannot tell counts as slow.
@@ -18,7 +16,8 @@ pub fn is_cached(file: &File, range: Range<u64>) -> bool {
     match probe(range.start).and_then(|_| probe(range.end.saturating_sub(1))) {
         Ok(_) => true,
         Err(Errno::AGAIN) => false,
-        Err(_) => is_on_tmpfs(file),
+        // Only files in memory have seals. Asking for the type of the file system would wait for a server of NFS.
+        Err(_) => rustix::fs::fcntl_get_seals(file).is_ok(),
     }
 }
 

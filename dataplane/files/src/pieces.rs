@@ -125,11 +125,11 @@ impl PieceWriter {
     /// # Errors
     /// The I/O error of the write.
     pub fn overwrite(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
-        let is_copied = self
-            .pages
-            .as_ref()
-            .is_some_and(|pages| pages.is_allocated && pages.mapping.write(bytes, offset_bytes));
-        if is_copied || self.write_directly(bytes, offset_bytes, File::write_all_at)? {
+        if self.pages.as_ref().is_some_and(|pages| pages.is_allocated) {
+            // This frees the pages of zeros.
+            return self.write(file, bytes, offset_bytes);
+        }
+        if self.write_directly(bytes, offset_bytes, File::write_all_at)? {
             return Ok(());
         }
         self.exclusively(bytes.len(), |_| file.write_all_at(bytes, offset_bytes))

@@ -78,10 +78,15 @@ pub fn is_on_tmpfs(file: impl AsFd) -> bool {
 /// Whether a file or directory is on a known local file system with sub-second timestamps.
 pub fn has_precise_timestamps(file: impl AsFd) -> bool {
     let supported = [EXT, XFS, BTRFS, BCACHEFS, F2FS, TMPFS];
-    // An old ext3 keeps seconds only.
+    // An old ext3 keeps seconds only. `mkfs` leaves whole seconds too, but an inode with a time of birth has room for more.
+    let birth = rustix::fs::StatxFlags::BTIME;
+    let has_birth = || {
+        rustix::fs::statx(&file, "", rustix::fs::AtFlags::EMPTY_PATH, birth)
+            .is_ok_and(|stat| stat.stx_mask & birth.bits() != 0)
+    };
     let has_nanoseconds = |stat: rustix::fs::Stat| stat.st_ctime_nsec != 0 || stat.st_mtime_nsec != 0;
     fs_type(&file).is_some_and(|fs_type| supported.contains(&fs_type))
-        && rustix::fs::fstat(&file).is_ok_and(has_nanoseconds)
+        && (rustix::fs::fstat(&file).is_ok_and(has_nanoseconds) || has_birth())
 }
 
 /// Whether a process may be writing to the file. Writes in progress and dirty mapped pages can change data

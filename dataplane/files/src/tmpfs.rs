@@ -99,14 +99,35 @@ pub fn looks_unwritten(file: &File, index: u64) -> bool {
 }
 
 /// Gives a file on tmpfs this size and all its pages. The kernel charges a page to the process that allocates it,
-/// whichever process fills it.
+/// whichever process fills it. The content stays. If the process is killed meanwhile, the file has another size.
 ///
 /// # Errors
 /// If the file system is full, or no memory is available.
 pub fn allocate_pages(file: &File, size_bytes: u64, threads: usize) -> io::Result<()> {
-    file.set_len(size_bytes)?;
+    file.set_len(size_bytes + 1)?;
     let mapped = MappedFile::new(file.try_clone()?, &PieceSet::default())?;
     let allocate =
         |_: &mut [u8], page: u64| mapped.allocate(page * HUGE_PAGE_BYTES..(page + 1) * HUGE_PAGE_BYTES);
-    parallel_map(size_bytes.div_ceil(HUGE_PAGE_BYTES), threads, &Buffers::default(), &allocate).map(drop)
+    let allocated =
+        parallel_map(size_bytes.div_ceil(HUGE_PAGE_BYTES), threads, &Buffers::default(), &allocate);
+    file.set_len(size_bytes).and(allocated.map(drop))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PieceWriter;
+
+    #[test]
+    fn allocation_keeps_the_content_and_zeros_free_their_pages() {
+        let file = tempfile::tempfile_in("/dev/shm").unwrap();
+        let size_bytes = 4 * PIECE_BYTES + 1;
+        file.write_all_at(b"kept", 0).unwrap();
+        allocate_pages(&file, size_bytes, 2).unwrap();
+        assert_eq!(file.metadata().unwrap().len(), size_bytes);
+        assert!(has_all_pages(&file) && !looks_unwritten(&file, 0) && looks_unwritten(&file, 1));
+
+        PieceWriter::new(&file, size_bytes).overwrite(&file, &vec![0; PIECE_BYTES as usize], 0).unwrap();
+        assert!(!has_all_pages(&file) && looks_unwritten(&file, 0));
+    }
 }

@@ -99,6 +99,13 @@ impl Transfers {
         let is_whole = matches!(destination, Destination::Whole);
         let sink = if let Destination::Sink(sink) = destination { Some(sink) } else { None };
         let outboard = outboard.filter(|outboard| outboard.id() == id && outboard.size_bytes() == size_bytes);
+        let lacks_outboard = Pieces::new(size_bytes).count() > 1 && outboard.is_none();
+        // Other transfers of this blob wait for the claim, so they would wait for the caller's volume too.
+        let sink = match sink {
+            Some(_) if lacks_outboard => return Err(StoreError::NoOutboard(id)),
+            Some(sink) => Some(self.stage_sink(id, size_bytes, outboard.clone(), sink, kind)?),
+            None => None,
+        };
         let claim = loop {
             let claimed = self.claim(&id)?;
             if sink.is_none() && self.catalog.index.file(&id)?.is_some() {
@@ -132,12 +139,11 @@ impl Transfers {
             // The existing transfer has an unproven size or another kind.
             existing.abandon()?;
         };
-        let pieces = Pieces::new(size_bytes);
-        if pieces.count() > 1 && outboard.is_none() {
+        if lacks_outboard {
             return Err(StoreError::NoOutboard(id));
         }
         let init = match sink {
-            Some(sink) => self.stage_sink(id, size_bytes, outboard, sink, kind)?,
+            Some(init) => init,
             None => {
                 let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
                 let reserved_bytes =
@@ -156,13 +162,14 @@ impl Transfers {
             }
         };
         let staging = self.new_staging(init);
-        if is_whole || staging.is_sink() {
-            staging.expect_all();
-        }
         if !is_whole {
             staging.record_use();
         }
         claim.activate(&staging);
+        if is_whole || staging.is_sink() {
+            staging.expect_all();
+        }
+
         Ok(staging)
     }
 

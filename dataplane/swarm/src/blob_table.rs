@@ -12,6 +12,7 @@ use velo_object::BlobId;
 use crate::action::{BlobSpec, Known};
 use crate::bits::Bits;
 use crate::blob::{Blob, BlobSlot, HaveMap, Holder, Phase};
+use crate::devices::DeviceShares;
 use crate::source::{Source, SourceSlot};
 use crate::source_table::SourceTable;
 use crate::work;
@@ -200,9 +201,11 @@ impl BlobTable {
     }
 
     /// Takes the next hole to check. Returns its blob, the source that announced it, and its piece index.
-    pub(crate) fn next_hole(&mut self) -> Option<(BlobSlot, SourceSlot, u64)> {
+    pub(crate) fn next_hole(&mut self, devices: &DeviceShares) -> Option<(BlobSlot, SourceSlot, u64)> {
         loop {
-            let &(slot, source) = self.hole_claims.front()?;
+            let is_allowed = |slot| self.get(slot).is_some_and(|blob| devices.allows_hole(blob.device));
+            let claim = self.hole_claims.iter().position(|(slot, _)| is_allowed(*slot))?;
+            let (slot, source) = self.hole_claims[claim];
             let blob = self.blobs.get_mut(slot as usize)?;
             if let Ok(position) = blob.holder_position(source) {
                 let holder = &mut blob.holders[position];
@@ -217,7 +220,7 @@ impl BlobTable {
                 }
                 holder.hole_queued = false;
             }
-            self.hole_claims.pop_front();
+            self.hole_claims.remove(claim);
         }
     }
 

@@ -60,7 +60,6 @@ pub(crate) struct Requests {
     by_piece: HashMap<(BlobSlot, u64), Vec<Tag>>,
     last_tag: Tag,
     cancelled: VecDeque<Tag>,
-    hole_checks: u32,
     from_neighbours: u32,
 }
 
@@ -72,10 +71,6 @@ impl Requests {
     /// Returns whether a piece is on its way from a puller in this zone.
     pub(crate) fn any_from_neighbours(&self) -> bool {
         self.from_neighbours > 0
-    }
-
-    pub(crate) fn hole_checks(&self) -> u32 {
-        self.hole_checks
     }
 
     pub(crate) fn get(&self, tag: Tag) -> Option<Request> {
@@ -99,7 +94,6 @@ impl Requests {
         self.last_tag += 1;
         self.by_tag.insert(self.last_tag, request);
         self.by_piece.entry((request.slot, request.index)).or_default().push(self.last_tag);
-        self.hole_checks += u32::from(request.kind == RequestKind::Hole);
         self.from_neighbours += u32::from(request.is_from_neighbour);
         self.last_tag
     }
@@ -113,7 +107,6 @@ impl Requests {
                 self.by_piece.remove(&piece);
             }
         }
-        self.hole_checks -= u32::from(request.kind == RequestKind::Hole);
         self.from_neighbours -= u32::from(request.is_from_neighbour);
         Some(request)
     }

@@ -42,7 +42,8 @@ fn a_transfer_is_explained_and_measured() {
             assert!(seconds(&measured[side]["stages"][0]["seconds_per_gb"]) > 0.0, "{measured}");
             assert!(measured[side]["cores_for_gbit_per_s"]["100"].as_u64() > Some(0), "{measured}");
         }
-        assert!(seconds(&measured["receiver"]["write_lock_seconds_per_gb"]) > 0.0, "{measured}");
+        // A file in memory needs no lock if it gets huge pages.
+        assert!(measured["receiver"]["write_lock_seconds_per_gb"].is_number(), "{measured}");
         assert_ne!(measured["limit"]["resource"], "unknown");
         wait_until(&format!("64 MiB are counted for {fabric}"), || received() - before >= 64 << 20);
     }

@@ -14,6 +14,8 @@ const STALL_TIME: Duration = Duration::from_secs(2);
 /// An adaptive queue runs more operations at a time after a quick one, and fewer after a slow one.
 const QUICK: Duration = Duration::from_millis(100);
 const SLOW: Duration = Duration::from_millis(250);
+/// Both times grow by the latency of the device, up to this. A distant server needs many operations at a time.
+const MAX_LATENCY: Duration = Duration::from_millis(500);
 
 /// Returns whether it has used the device.
 type Operation = Box<dyn FnOnce() -> bool + Send>;
@@ -30,9 +32,25 @@ struct State {
     waiting: VecDeque<Operation>,
     running: usize,
     limit: usize,
+    /// The time of the last operation that ran alone.
+    latency: Duration,
+
     threads: usize,
     progress_at: Instant,
     is_closed: bool,
+}
+
+impl State {
+    /// Adapts the limit to the time of an operation. Returns whether it has grown.
+    fn adapt(&mut self, time: Duration, max: usize) -> bool {
+        if self.limit == 1 && self.running == 0 {
+            self.latency = time.min(MAX_LATENCY);
+        }
+        let grows = time < self.latency + QUICK && self.limit < max;
+        self.limit =
+            if time > self.latency + SLOW { self.limit.div_ceil(2) } else { self.limit + usize::from(grows) };
+        grows
+    }
 }
 
 pub(super) struct Queue {
@@ -54,6 +72,8 @@ impl Queue {
             running: 0,
             limit,
             threads: 0,
+            latency: Duration::ZERO,
+
             progress_at: Instant::now(),
             is_closed: false,
         };
@@ -106,13 +126,11 @@ impl Queue {
             let has_used_device = MutexGuard::unlocked(&mut state, operation);
             state.running -= 1;
             state.progress_at = Instant::now();
-            match self.depth {
-                Depth::Adaptive(max) if has_used_device && started.elapsed() < QUICK && state.limit < max => {
-                    state.limit += 1;
-                    self.dispatch(&mut state);
-                }
-                Depth::Adaptive(_) if started.elapsed() > SLOW => state.limit = state.limit.div_ceil(2),
-                _ => {}
+            if let Depth::Adaptive(max) = self.depth
+                && has_used_device
+                && state.adapt(started.elapsed(), max)
+            {
+                self.dispatch(&mut state);
             }
         }
         state.threads -= 1;

@@ -184,6 +184,11 @@ impl Outgoing {
             let response = if request.cancelled {
                 Err(Reason::Cancelled)
             } else if readiness.patience().is_some() {
+                // Responses go in order, so content from other devices would wait for each of these.
+                if matches!(readiness, Readiness::Loading(_)) {
+                    self.readiness.iter_mut().for_each(Readiness::give_up_if_queued);
+                }
+
                 Err(Reason::Refusal(Refusal::Busy))
             } else {
                 serve.serve(peer, &request.blob, request.read_kind, range).map_err(Reason::Refusal)

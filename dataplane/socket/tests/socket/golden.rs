@@ -277,6 +277,7 @@ fn responses() -> Vec<Response> {
         }]),
         Response::Files(vec![None, Some(velo_socket::StoredFile { file: blob(), used_ms: Some(5) })]),
         Response::Owned(vec![OwnedRoot { id: root(), claims: vec![claim()], retired: vec![Owner::Job] }]),
+        Response::DirectFile { is_forced: true },
     ]
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_files::cores::parallel_map;
+use velo_files::cores::{parallel_map, parallel_map_files};
 use velo_files::mapped::MappedFile;
 use velo_object::{BlobId, Expected, PieceSet, Pieces, Verified};
 
@@ -82,7 +82,7 @@ impl Loader {
             if !wanted.is_empty() {
                 // A file is on one disk, and uses all cores.
                 let disks = self.shared.volumes.accepting().count().max(1);
-                let Ok(_) = parallel_map(wanted.len() as u64, disks, &self.hasher.buffers, &load);
+                let Ok(_) = parallel_map_files(wanted.len() as u64, disks, &self.hasher.buffers, &load);
             }
         }
     }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use velo_files::cores::parallel_map;
+use velo_files::cores::{parallel_map, parallel_map_files};
 use velo_files::mapped::MappedFile;
 use velo_files::{DirectIo, PieceWriter, begin_writeback};
 use velo_object::{BlobId, Outboard, PieceSet, Pieces};
@@ -195,7 +195,7 @@ impl WriteBehind {
             Ok::<_, Infallible>(())
         };
         if !ids.is_empty() {
-            let Ok(_) = parallel_map(ids.len() as u64, threads, &self.hasher.buffers, &job);
+            let Ok(_) = parallel_map_files(ids.len() as u64, threads, &self.hasher.buffers, &job);
         }
     }
 

@@ -198,6 +198,13 @@ impl StagingOwner for Committer {
     }
 
     fn commit(&self, staging: &Staging) -> Result<(), StoreError> {
+        // A sink is hashed without the lock, which the engine needs to cancel the transfer.
+        let needs_check = staging.is_sink() && *staging.lock_phase() == Phase::Open;
+        if needs_check && let missing @ 1.. = staging.remaining() {
+            return Err(StoreError::Incomplete { blob: staging.id(), missing });
+        }
+        let has_changed =
+            needs_check && !staging.sink_is_intact(&self.hasher, staging.outboard().as_ref())?;
         let mut phase = staging.lock_phase();
         if let Some(file) = staging.staged_file(&self.hasher, *phase)? {
             self.write_behind.publish(file).inspect_err(|error| {
@@ -205,9 +212,7 @@ impl StagingOwner for Committer {
                     self.abandon_invalid(staging, &mut phase);
                 }
             })?;
-        } else if *phase == Phase::Open
-            && !staging.sink_is_intact(&self.hasher, staging.outboard().as_ref())?
-        {
+        } else if *phase == Phase::Open && has_changed {
             self.abandon_invalid(staging, &mut phase);
             return sink_changed(staging);
         }

@@ -34,7 +34,6 @@ use crate::source_table::SourceTable;
 use crate::throughput::Throughput;
 use crate::urgent::UrgentPieces;
 
-const MAX_HOLE_CHECKS: u32 = 32;
 /// Up to this number of sources, coordination costs too little to be worth saving.
 const FEW_SOURCES: usize = 6;
 
@@ -139,7 +138,7 @@ impl Planner {
 
     /// Replaces the devices that complete no writes. Their blobs get no reads.
     pub fn set_stalled_devices(&mut self, devices: Vec<DeviceId>) {
-        self.devices.stalled = devices;
+        self.devices.set_stalled(&devices);
     }
 
     /// Sets whether this node's threads wait for processors. Seeds then get no reads that neighbours could serve.
@@ -391,9 +390,7 @@ impl Planner {
         }
         self.paused_until_us = 0;
         self.limiter.refill(now);
-        if self.requests.hole_checks() < MAX_HOLE_CHECKS
-            && let Some((slot, source, index)) = self.blobs.next_hole()
-        {
+        if let Some((slot, source, index)) = self.blobs.next_hole(&self.devices) {
             let size = self.blobs.get(slot)?.pieces().size_bytes();
             return self.start_request(now, slot, source, Pick::hole(index, size));
         }
@@ -484,7 +481,7 @@ impl Planner {
         };
         let is_from_neighbour = blob.holder(source).is_some_and(|holder| holder.is_puller)
             && self.sources.get(source).is_some_and(Source::is_in_zone);
-        self.devices.take(blob.device, bytes);
+        self.devices.take(blob.device, kind, bytes);
         let request = Request {
             slot,
             index,
@@ -519,7 +516,7 @@ impl Planner {
     /// reported before.
     fn end_request(&mut self, now: u64, tag: Tag, delivered: bool) -> Option<Request> {
         let request = self.requests.remove(tag)?;
-        self.devices.release(request.device, request.bytes);
+        self.devices.release(request.device, request.kind, request.bytes);
         if let Some(blob) = self.blobs.get_mut(request.slot) {
             blob.in_flight -= 1;
             if !delivered && !request.arrived {

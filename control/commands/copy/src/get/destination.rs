@@ -107,9 +107,8 @@ impl Destination {
 
     /// Returns the free space of the file system.
     pub fn free_bytes(&self) -> anyhow::Result<u64> {
-        let stat = rustix::fs::fstatvfs(&self.root)
-            .with_context(|| format!("cannot query the free space of {}", self.path.display()))?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        super::pages::free_bytes(self.root.as_fd())
+            .with_context(|| format!("cannot query the free space of {}", self.path.display()))
     }
 
     /// Returns whether all `others` are on this file system, and it supports reflinks.

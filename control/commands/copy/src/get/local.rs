@@ -121,6 +121,11 @@ impl Source for Local<'_, '_> {
     }
 
     fn needed_bytes(&mut self, entry: &Entry<'_>, slot: &Slot) -> anyhow::Result<u64> {
+        // A sparse file may fit into the memory limit, but its holes are known only once it is stored.
+        if Some(super::pages::free_bytes(slot.dir.as_fd())?) == velo_config::cgroup::memory_limit_bytes() {
+            let id = ObjectId { kind: velo_object::ObjectKind::Blob, blob: entry.blob };
+            fetch(self.get.node, &[id], false, self.get.limits, self.get.progress)?;
+        }
         let stat = self.velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_in_place(stat));
         let stored = stat.map_or(entry.size_bytes, |stat| stat.stored_bytes.min(entry.size_bytes));
         Ok(stored.saturating_sub(self.get.received_bytes(slot.dir.as_fd(), &slot.name, &entry.blob)))

@@ -300,8 +300,10 @@ pub fn list_paths(paths: impl ExactSizeIterator<Item = String>) -> String {
 /// Fails unless `needed` bytes are free.
 pub fn ensure_free_space(needed: u64, free: u64, place: &str) -> anyhow::Result<()> {
     if needed > free {
+        let is_memory_limit = velo_config::cgroup::memory_limit_bytes() == Some(free);
+        let remedy = if is_memory_limit { "raise the memory limit of this command" } else { "free space" };
         let (needed, free) = (output::bytes(needed), output::bytes(free));
-        bail!("{place} has {free} free and {needed} are needed: free space, or start anyway with --force");
+        bail!("{place} has {free} free and {needed} are needed: {remedy}, or start anyway with --force");
     }
     Ok(())
 }

@@ -1,8 +1,12 @@
 //! Makes the pages of a destination in memory count against this command's memory limit, and not against the node's.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::unix::fs::MetadataExt as _;
 
 use velo_files::stamp::is_on_tmpfs;
+use velo_files::tmpfs::{allocate_pages, has_all_pages, looks_unwritten};
+use velo_object::PIECE_BYTES;
 use velo_socket::Client;
 
 use super::threads;
@@ -10,14 +14,34 @@ use super::threads;
 /// Allocates the pages of a file on tmpfs before velod fills them. The kernel charges them to the first process that
 /// touches them, and cannot evict them, so a model would get a node with a memory limit killed.
 pub(super) fn charge_to_caller(velod: &Client, file: &File, size_bytes: u64) {
-    let is_new = || file.metadata().is_ok_and(|metadata| metadata.len() == 0);
+    let is_new = |metadata: &Metadata| metadata.len() != size_bytes;
     // A larger file is either sparse, or fails when it is written.
-    let fits =
-        || rustix::fs::fstatvfs(file).is_ok_and(|volume| size_bytes <= volume.f_bavail * volume.f_frsize);
-    if size_bytes > 0 && is_on_tmpfs(file) && is_new() && !shares_cgroup(velod) && fits() {
+    let fits = |metadata: Metadata| {
+        free_bytes(file.as_fd()).is_ok_and(|free| size_bytes <= free.saturating_add(metadata.blocks() * 512))
+    };
+    if size_bytes > 0
+        && is_on_tmpfs(file)
+        && file.metadata().ok().filter(is_new).is_some_and(fits)
+        && !shares_cgroup(velod)
+    {
         // The transfer reports a lack of space.
-        let _ = velo_files::tmpfs::allocate_pages(file, size_bytes, threads());
+        let _ = allocate_pages(file, size_bytes, threads());
     }
+}
+
+/// Returns the space that this process can fill on a file system. Without swap, its memory limit applies to tmpfs.
+pub(super) fn free_bytes(file: BorrowedFd<'_>) -> rustix::io::Result<u64> {
+    let volume = rustix::fs::fstatvfs(file)?;
+    let is_in_memory = is_on_tmpfs(file) && rustix::system::sysinfo().totalswap == 0;
+    let limit_bytes = is_in_memory.then(velo_config::cgroup::memory_limit_bytes).flatten();
+    Ok(volume.f_bavail.saturating_mul(volume.f_frsize).min(limit_bytes.unwrap_or(u64::MAX)))
+}
+
+/// Whether nothing has arrived in a file since [`charge_to_caller`].
+pub(super) fn is_only_allocated(file: BorrowedFd<'_>) -> bool {
+    let Ok(file) = file.try_clone_to_owned().map(File::from) else { return false };
+    let pieces = file.metadata().map_or(0, |metadata| metadata.len() / PIECE_BYTES);
+    pieces > 0 && has_all_pages(&file) && (0..pieces).all(|index| looks_unwritten(&file, index))
 }
 
 /// False also if velod is in another namespace of processes, where its process id means nothing.

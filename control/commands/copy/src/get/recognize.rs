@@ -10,7 +10,7 @@ use velo_api::PlannedFile;
 use velo_context::interrupt::Interrupt;
 use velo_context::progress::Progress;
 use velo_files::Version;
-use velo_files::cores::{Buffers, parallel_map};
+use velo_files::cores::{Buffers, parallel_map_files};
 use velo_object::{BlobId, PIECE_BYTES};
 
 use super::threads;
@@ -82,7 +82,7 @@ pub fn identify(
             }
             None => by_digest(file, planned.digest.as_deref()?, planned.size_bytes, step),
         };
-        parallel_map(files.len() as u64, threads(), &Buffers::default(), &|_, at| {
+        parallel_map_files(files.len() as u64, threads(), &Buffers::default(), &|_, at| {
             Ok::<_, Infallible>(identify(&files[at as usize]))
         })
     })?;

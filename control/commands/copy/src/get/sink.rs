@@ -13,6 +13,7 @@ use velo_context::interrupt::Interrupt;
 use velo_context::job::Limits;
 use velo_context::node::Node;
 use velo_context::progress::Progress;
+use velo_files::stamp::is_on_tmpfs;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Readers};
 use velo_socket::{Client, JobId, Pull};
 
@@ -165,11 +166,13 @@ impl<'a> Job<'a> {
     /// Passes the descriptors to velod, and hands the job over to the fetch service.
     pub fn start(&self, node: &Node, velod: &mut Client, limits: Limits<'_>) -> anyhow::Result<JobId> {
         for sink in self.sinks {
-            let size_bytes = match sink.size_bytes {
-                None if self.is_local => velod.stat_one(sink.blob)?.and_then(|stat| stat.size_bytes),
-                known => known,
-            };
-            charge_to_caller(velod, sink.file(), size_bytes.unwrap_or(0));
+            let stat =
+                if self.is_local && is_on_tmpfs(sink.file()) { velod.stat_one(sink.blob)? } else { None };
+            let size_bytes = sink.size_bytes.or(stat.as_ref().and_then(|stat| stat.size_bytes)).unwrap_or(0);
+            let is_sparse = stat.is_some_and(|stat| (1..size_bytes / 2).contains(&stat.stored_bytes));
+            if !is_sparse {
+                charge_to_caller(velod, sink.file(), size_bytes);
+            }
         }
         let (roots, sizes) = self.roots.iter().copied().unzip();
         let (tables_only, priority) = (self.tables_only, limits.priority);

@@ -176,9 +176,9 @@ pub fn received_bytes(dir: BorrowedFd<'_>, name: &OsStr, blob: &BlobId) -> u64 {
 /// Removes a temporary file into which nothing was received.
 pub fn remove_if_empty(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) {
     if let Ok(open_stat) = rustix::fs::fstat(file)
-        && open_stat.st_blocks == 0
         && rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|path_stat| same_file(&path_stat, &open_stat))
+        && (open_stat.st_blocks == 0 || super::pages::is_only_allocated(file))
     {
         let _ = rustix::fs::unlinkat(dir, name, AtFlags::empty());
     }

@@ -229,6 +229,7 @@ impl<S: Clone> Participant<S> {
             self.unsent.drain(..std::mem::take(&mut self.in_report));
         } else {
             (self.unsent, self.received) = ((0..self.notes.len()).collect(), 0);
+            self.in_report = 0;
             self.segments.clear();
             self.gets_segments = false;
         }

@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Semaphore;
+
 use tokio::time::Instant;
 use velo_files::{PieceWriter, begin_writeback};
 use velo_object::{
@@ -20,13 +20,12 @@ use velo_runtime::boxed;
 use velo_socket::{DraftUpdate, ErrorCode, MAX_DRAFT_VALUES, PieceValues};
 
 use super::DraftError;
+use super::device::Device;
 use super::piece::Piece;
 use crate::velod::{DraftLink, Velod, VelodError};
 
 /// Maximum wait for the previous owner of a draft, whose last writes may be slow.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pieces that are hashed and written for one device at a time, on a small host.
-const DEVICE_WRITES: usize = 12;
 const OPEN_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
@@ -67,25 +66,11 @@ pub struct Draft {
     file: File,
     /// velod writes the pieces from peers to the same file.
     writer: PieceWriter,
-    device_writes: Arc<Semaphore>,
+    pub(super) device: Arc<Device>,
     size_bytes: Option<u64>,
     is_sink: bool,
     is_clean: bool,
     state: Mutex<State>,
-}
-
-/// Returns the permits for writes to the device of a file. One that has stopped must leave blocking threads for the rest
-/// of the service.
-fn device_writes(file: &File) -> Arc<Semaphore> {
-    static PERMITS: Mutex<BTreeMap<u64, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
-    let mut devices = PERMITS.lock();
-    devices.retain(|_, permits| permits.strong_count() > 0);
-    let entry = devices.entry(velo_files::disk::device_of(file)).or_default();
-    let permits = entry
-        .upgrade()
-        .unwrap_or_else(|| Arc::new(Semaphore::new(velo_runtime::host::scaled(DEVICE_WRITES))));
-    *entry = Arc::downgrade(&permits);
-    permits
 }
 
 fn file_error(error: io::Error) -> VelodError {
@@ -145,7 +130,7 @@ impl Draft {
         Ok(Arc::new(Self {
             link: link.into(),
             has_ended,
-            device_writes: device_writes(&file),
+            device: Device::of(&file),
             writer,
             file,
             size_bytes,
@@ -205,7 +190,7 @@ impl Draft {
     /// Hashes and writes a downloaded piece. Returns the buffer.
     pub(super) async fn write_piece(self: &Arc<Self>, index: u64, bytes: Piece) -> Result<Piece, DraftError> {
         let this = Arc::clone(self);
-        let permit = Arc::clone(&self.device_writes).acquire_owned().await;
+        let permit = self.device.start_write().await;
         blocking(move || {
             let _permit = permit;
             this.write(index, &bytes).map(|()| bytes)

@@ -6,6 +6,7 @@
 //!
 //! `origin.url` uses this module alone. The imports of URLs add the exchange of pieces with other nodes.
 
+mod device;
 mod draft;
 mod piece;
 mod writer;

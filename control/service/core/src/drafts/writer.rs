@@ -155,23 +155,39 @@ impl Drop for Filler<'_> {
     }
 }
 
-/// Writes a range that begins at a piece, and ends at one or with the file. `chunks` must have exactly those bytes.
+/// Writes a range that begins at a piece, and ends at one or with the file. `read` must give exactly the bytes of
+/// its argument. A stalled device ends the response, because other downloads need the connection.
 #[boxed]
 pub async fn write_run(
     draft: &Arc<Draft>,
     arrivals: &Arrivals,
     bytes: Range<u64>,
-    mut chunks: Chunks,
+    read: &(dyn Fn(Range<u64>) -> Chunks + Sync),
 ) -> Result<(), DraftError> {
     let mut filler = Filler::new(arrivals, bytes.start / PIECE_BYTES);
-    while let Some(chunk) = chunks.try_next().await? {
+    let mut chunks = None;
+    while let Some(chunk) =
+        chunks.get_or_insert_with(|| read(filler.position()..bytes.end)).try_next().await?
+    {
         let mut rest = &chunk[..];
         while !rest.is_empty() {
             let is_full = filler.fill(&mut rest);
-            if filler.position() >= bytes.end {
-                return filler.write(draft).await;
+            let is_last = filler.position() >= bytes.end;
+            if is_full || is_last {
+                let mut write = std::pin::pin!(filler.write(draft));
+                tokio::select! {
+                    biased;
+                    written = &mut write => written?,
+                    () = draft.device.stalled() => {
+                        chunks = None;
+                        write.await?;
+                    }
+                }
+            }
+            if is_last {
+                return Ok(());
             } else if is_full {
-                filler.write_and_advance(draft).await?;
+                filler = Filler::new(arrivals, filler.index + 1);
             }
         }
     }

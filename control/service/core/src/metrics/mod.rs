@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::{
-    Encoder as _, Gauge, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    Counter, Encoder as _, Gauge, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use velo_peers::membership::PeerState;
@@ -113,7 +113,7 @@ pub struct Metrics {
     /// Bytes of content imported from the origin.
     pub origin_needed_bytes: IntCounter,
     /// The time in which a write of a download has excluded the others to its file.
-    pub origin_write_lock: IntCounter,
+    pub origin_write_lock: Counter,
     /// The ratio of `origin_read_bytes` to `origin_needed_bytes`.
     pub origin_amplification: Gauge,
     /// Manifests, indexes and access checks that the mirrors have used.
@@ -221,6 +221,12 @@ impl Metrics {
             registry.register(Box::new(gauge.clone())).expect("registered once");
             gauge
         };
+        let origin_write_lock = Counter::new(
+            "velo_control_origin_write_lock_seconds_total",
+            "Time in which one write of a download excluded all others to its file",
+        )
+        .expect("a valid name");
+        registry.register(Box::new(origin_write_lock.clone())).expect("registered once");
         let tiers = [
             ("hits", "Lookups that found something, by tier"),
             ("misses", "Lookups that found nothing, by tier"),
@@ -309,10 +315,7 @@ impl Metrics {
                 "Bytes of the packs that replicas get for pushes to Git repositories whose primary this node is",
             ),
             origin_read_bytes: counter("origin_read_bytes_total", "Bytes read from the origin"),
-            origin_write_lock: counter(
-                "origin_write_lock_microseconds_total",
-                "Time in which one write of a download excluded all others to its file",
-            ),
+            origin_write_lock,
             origin_needed_bytes: counter(
                 "origin_needed_bytes_total",
                 "Bytes of content that this node brought into the cluster from an origin",

@@ -35,6 +35,7 @@ pub fn handle(
             code: ErrorCode::Cancelled,
             message: "this connection has no draft".to_owned(),
         }),
+        (DraftRequest::DirectFile, Some(_)) => Response::Done,
         (DraftRequest::Values(first), Some(draft)) => {
             Response::Values(draft.open.values(first, MAX_DRAFT_VALUES))
         }

@@ -91,13 +91,14 @@ async fn read_ranges(
     let missing = (0..have.len()).filter(|index| !have.contains(*index));
     let mut missing: PieceRanges = missing.map(|index| index..index + 1).collect();
     let ranges = Ranges::new(remote.clone(), VersionCheck::Hash, Arc::clone(read_bytes));
+    let read = |bytes| ranges.read(bytes);
     let mut running = FuturesUnordered::new();
     loop {
         while running.len() < ranges.window()
             && let Some(run) = missing.first().map(|gap| gap.start..gap.end.min(gap.start + RUN_PIECES))
         {
             let bytes = run.start * PIECE_BYTES..size_bytes.min(run.end * PIECE_BYTES);
-            running.push(write_run(&draft, &arrivals, bytes.clone(), ranges.read(bytes)));
+            running.push(write_run(&draft, &arrivals, bytes, &read));
             missing.remove(run);
         }
         let Some(result) = running.next().await else {

@@ -193,7 +193,7 @@ impl Joint {
             .metrics
             .origin_needed_bytes
             .inc_by(downloaded.iter().map(|(index, _)| self.pieces.len(*index)).sum());
-        self.context.metrics.origin_write_lock.inc_by(self.draft.take_exclusive_time().as_micros() as u64);
+        self.context.metrics.origin_write_lock.inc_by(self.draft.take_exclusive_time().as_secs_f64());
         self.notes.add_downloaded(downloaded);
     }
 

@@ -66,17 +66,17 @@ impl Runs {
     pub(super) fn start(&mut self, run: Range<u64>) {
         let bytes = run.start * PIECE_BYTES..self.size_bytes.min(run.end * PIECE_BYTES);
         let (download, draft, pieces) = (Arc::clone(&self.download), Arc::clone(&self.draft), run.clone());
-        let chunks = match self.is_mirrored() {
-            true => self.remote.read_for_mirror(
-                Some(bytes.clone()),
-                Arc::clone(&download.read_bytes),
-                Arc::default(),
-            ),
-            false => self.ranges.read(bytes.clone()),
-        };
+        let mirror = self.is_mirrored().then(|| self.remote.clone());
+        let ranges = Arc::clone(&self.ranges);
         let task = self.tasks.spawn(scoped(async move {
+            let read = |rest| match &mirror {
+                Some(remote) => {
+                    remote.read_for_mirror(Some(rest), Arc::clone(&download.read_bytes), Arc::default())
+                }
+                None => ranges.read(rest),
+            };
             let started = Instant::now();
-            write_run(&draft, &download.arrivals, bytes, chunks).await.map(|()| (pieces, started.elapsed()))
+            write_run(&draft, &download.arrivals, bytes, &read).await.map(|()| (pieces, started.elapsed()))
         }));
         self.running.push((run, task));
     }
