@@ -6,13 +6,15 @@ use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
 
 use crate::bits::Bits;
 use crate::corruption::CorruptionLog;
-use crate::devices::DeviceId;
 use crate::neighbours::Gateways;
 use crate::rendezvous;
 use crate::source::SourceSlot;
 
 /// Index into the table of blobs.
 pub(crate) type BlobSlot = u32;
+
+/// Identifies the device that a blob is written to. The planner only compares these numbers.
+pub type DeviceId = u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {

@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::requests::RequestKind;
 use velo_object::PIECE_BYTES;
 
-/// Identifies a device. The planner only compares these numbers.
-pub type DeviceId = u64;
+use crate::blob::DeviceId;
+use crate::requests::RequestKind;
 
 /// A device leaves 1/n of the available buffers for the next one.
 const RESERVE_SHARE: u64 = 16;
@@ -19,7 +18,6 @@ const MAX_HOLE_CHECKS: u32 = 32;
 struct Use {
     blobs: usize,
     hole_checks: u32,
-
     bytes: u64,
 }
 

@@ -80,7 +80,7 @@ pub use action::{
     Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
 pub use announcements::{ANNOUNCE_INTERVAL_US, Announcements, NewPiece, Pace};
-pub use devices::DeviceId;
+pub use blob::DeviceId;
 pub use neighbours::{Candidate, Gateways, neighbours};
 pub use planner::Planner;
 pub use rate_limit::Rates;

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use velo_object::NodeId;
 
 use crate::action::Tag;
-use crate::blob::BlobSlot;
-use crate::devices::DeviceId;
+use crate::blob::{BlobSlot, DeviceId};
 use crate::source::SourceSlot;
 
 /// Number of cancelled tags that are remembered, to count their late arrivals as duplicates.

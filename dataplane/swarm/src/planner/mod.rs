@@ -20,10 +20,10 @@ use crate::action::{
     Action, BlobSpec, Counters, Known, Limits, Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
 use crate::announcements::Pace;
-use crate::blob::{Blob, BlobSlot, HaveMap, Holder, Phase};
+use crate::blob::{Blob, BlobSlot, DeviceId, HaveMap, Holder, Phase};
 use crate::blob_table::BlobTable;
 use crate::credit::Credit;
-use crate::devices::{DeviceId, DeviceShares};
+use crate::devices::DeviceShares;
 use crate::neighbours::Gateways;
 use crate::picker::{Pick, Picker};
 use crate::rate_limit::{RateLimiter, Rates};
