@@ -9,9 +9,9 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use velo_files::cores::parallel_map;
 use velo_object::{BlobId, Expected, ObjectId, PieceSet, Pieces, Verified};
 
@@ -26,7 +26,6 @@ use crate::pins::Pins;
 use crate::pins::spare::Spares;
 use crate::references::References;
 use crate::references::reference::Reference;
-
 use crate::staging::Staging;
 use crate::transfers::{Destination, Transfers};
 use crate::verifier::MAX_EAGER_BYTES;
@@ -37,6 +36,9 @@ const BATCH_PIECES: usize = 32;
 
 /// The files that are copied in the background at a time. The kernel serialises the writes to each.
 const MAX_RUNNING: usize = 8;
+
+/// The time for which a copy that lacks space waits for the other copies. One of them may read a stuck volume.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The background copies. Each running one has a thread, which then takes a queued one.
 #[derive(Debug, Default)]
@@ -50,13 +52,14 @@ struct Copies {
 pub(crate) struct Copier {
     /// Serialise the synchronous copies of a blob, because several callers may need it. Its id chooses one.
     copy_locks: [Mutex<()>; 32],
+    /// Synchronous copies share this lock. One that lacks space tries again alone.
+    space_lock: RwLock<()>,
     copies: Mutex<Copies>,
     references: Arc<References>,
     hasher: Arc<Hasher>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
     spares: Arc<Spares>,
-
     change_lock: Arc<ChangeLock>,
     transfers: Arc<Transfers>,
     ingester: Arc<Ingester>,
@@ -71,7 +74,6 @@ impl Copier {
         catalog: &Arc<Catalog>,
         pins: &Arc<Pins>,
         spares: &Arc<Spares>,
-
         change_lock: &Arc<ChangeLock>,
         transfers: &Arc<Transfers>,
         ingester: &Arc<Ingester>,
@@ -79,13 +81,13 @@ impl Copier {
     ) -> Arc<Self> {
         Arc::new(Self {
             copy_locks: Default::default(),
+            space_lock: RwLock::default(),
             copies: Mutex::default(),
             references: references.clone(),
             hasher: hasher.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
             spares: spares.clone(),
-
             change_lock: change_lock.clone(),
             transfers: transfers.clone(),
             ingester: ingester.clone(),
@@ -130,25 +132,17 @@ impl Copier {
     pub fn copy_reference(&self, reference: &Reference) -> Result<bool, StoreError> {
         let id = &reference.id;
         let guard = self.copy_locks[usize::from(id.as_bytes()[0]) % self.copy_locks.len()].lock();
-        // Finish any partial copy instead of replacing it, because readers may have it open.
-        match self.copy_range(id, 0..u64::MAX, None) {
-            // The copy below may still succeed: it reserves no space for holes.
-            Err(error) if error.is_full() => {
-                drop(self.transfers.staging(id).map(|partial| partial.abandon()))
-            }
-            copied => copied?,
+        let shared = self.space_lock.read();
+        let mut copied = self.copy_whole(reference);
+        drop(shared);
+        // The space of other copies can be evicted once they have ended.
+        if copied.as_ref().is_err_and(StoreError::is_full)
+            && let Some(_exclusive) = self.space_lock.try_write_for(SPACE_TIMEOUT)
+        {
+            copied = self.copy_whole(reference);
         }
-        if self.catalog.index.file(id)?.is_some() {
-            return Ok(true);
-        }
-        tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
-        match reference.open().and_then(|file| self.ingester.ingest_file(&file, *id)) {
-            Ok(()) => {
-                // Release the received file, so that it is not registered later in place of this explicitly
-                // requested copy.
-                self.references.release_held(&[*id]);
-                Ok(true)
-            }
+        match copied {
+            Ok(()) => Ok(true),
             Err(StoreError::NotFound(_)) => Ok(false),
             Err(StoreError::Mismatch { .. } | StoreError::SourceChanged { .. }) => {
                 self.references.remove(reference);
@@ -157,6 +151,26 @@ impl Copier {
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn copy_whole(&self, reference: &Reference) -> Result<(), StoreError> {
+        let id = &reference.id;
+        // Finish any partial copy instead of replacing it, because readers may have it open.
+        match self.copy_range(id, 0..u64::MAX, None) {
+            // The copy below may still succeed: it reserves no space for holes.
+            Err(error) if error.is_full() => {
+                drop(self.transfers.staging(id).map(|partial| partial.abandon()))
+            }
+            copied => copied?,
+        }
+        if self.catalog.index.file(id)?.is_none() {
+            tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
+            self.ingester.ingest_file(&reference.open()?, *id)?;
+            // Release the received file, so that it is not registered later in place of this explicitly
+            // requested copy.
+            self.references.release_held(&[*id]);
+        }
+        Ok(())
     }
 
     /// Starts or joins the background copy of a large reference. Returns `None` for a small one, and while a

@@ -34,7 +34,6 @@ struct State {
     limit: usize,
     /// The time of the last operation that ran alone.
     latency: Duration,
-
     threads: usize,
     progress_at: Instant,
     is_closed: bool,
@@ -73,7 +72,6 @@ impl Queue {
             limit,
             threads: 0,
             latency: Duration::ZERO,
-
             progress_at: Instant::now(),
             is_closed: false,
         };

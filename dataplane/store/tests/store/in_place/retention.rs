@@ -53,6 +53,26 @@ fn eviction_keeps_the_chain_of_a_pinned_version() {
     assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
 }
 
+#[test]
+fn simultaneous_copies_take_turns_in_a_small_store() {
+    let Some((dir, user_dir)) = store_and_user_dirs() else { return };
+    let store = open_small(&dir);
+    let put = |seed| put_in_place(&store, &write(&user_dir, &format!("shard-{seed}"), &noise(1 << 20, seed)));
+    let ids: Vec<BlobId> = (0..32).map(put).collect();
+    let start = std::sync::Barrier::new(ids.len());
+    let open = |id| {
+        start.wait();
+        loop {
+            match store.open_blob(id, true) {
+                // A later copy has evicted this one. Readers then open the blob again.
+                Err(StoreError::NotFound(_)) => {}
+                opened => return assert!(opened.expect("the other copies give way").complete),
+            }
+        }
+    };
+    std::thread::scope(|scope| ids.iter().for_each(|id| _ = scope.spawn(move || open(id))));
+}
+
 /// `velo get` calls `ingest_expected` to save a pinned file before it overwrites that file.
 #[test]
 fn a_spare_copy_becomes_permanent_when_it_is_saved_or_a_chain_needs_it() {
