@@ -10,9 +10,11 @@ use super::PieceRanges;
 
 /// A wait for peers that ends within this time is not worth a second download.
 const MIN_WAIT_S: f64 = 15.0;
-/// The time for which the peers are measured, multiplied by the square of the number of participants when this node came.
-/// The pieces that one node downloads reach all, so only the first few need to try.
+/// The time for which the peers are measured. It is multiplied by the number of participants when this node came, because
+/// the pieces that one node downloads reach all. It is also multiplied by their number now, because a large swarm starts
+/// slowly, and any trial would beat its first rate.
 const PATIENCE: Duration = Duration::from_millis(500);
+const MAX_SWARM_FACTOR: u32 = 32;
 const MIN_SPEEDUP: f64 = 2.0;
 /// The factor for the length of the next trial after a success, and for the patience after a failure.
 const GROWTH: u32 = 4;
@@ -54,7 +56,9 @@ impl Detour {
         let rate = present.saturating_sub(earlier) as f64 / elapsed.as_secs_f64();
         let backlog: u64 = awaited.iter().map(|range| range.end - range.start).sum();
         let patience = PATIENCE.saturating_mul(
-            rank.max(2).saturating_pow(2).saturating_mul(GROWTH.saturating_pow(self.failures)),
+            rank.max(2)
+                .saturating_mul(participants.min(MAX_SWARM_FACTOR).max(rank).max(2))
+                .saturating_mul(GROWTH.saturating_pow(self.failures)),
         );
         let next = match &self.trial {
             _ if backlog == 0 => None,
@@ -122,5 +126,19 @@ mod tests {
         assert!(matches!(fetch(1, 50), (..=9, _)), "a slow peer");
         assert!(matches!(fetch(1, 1), (250, ..=32)), "this node is the limit");
         assert_eq!(fetch(25, 500), (10, 0), "the peers are quick enough");
+    }
+
+    #[test]
+    fn the_first_node_of_a_large_swarm_lets_it_start() {
+        let start = Instant::now();
+        let awaited: PieceRanges = std::iter::once(100..1000).collect();
+        let first_trial_s = |participants| {
+            let mut detour = Detour::default();
+            detour.update(start, &awaited, 0, 1);
+            (1..100).find(|&second| {
+                !detour.update(start + Duration::from_secs(second), &awaited, second, participants).is_empty()
+            })
+        };
+        assert_eq!([2, 24, 500].map(first_trial_s), [Some(2), Some(24), Some(32)]);
     }
 }
