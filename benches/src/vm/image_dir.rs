@@ -34,11 +34,6 @@ impl ImageDir {
     pub fn path(&self) -> &Path {
         &self.dir
     }
-
-    /// Whether files in it share extents.
-    pub fn shares_extents(&self) -> bool {
-        self.mounted.is_some()
-    }
 }
 
 impl Drop for ImageDir {

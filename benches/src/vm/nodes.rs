@@ -85,11 +85,6 @@ fn on_the_wire(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::
         delta as f64 / total as f64,
         Thresholds::new(1.0 / 1.02, 1.0),
     );
-    for (name, seconds) in
-        [("velo vm put, 1 % dirty", &put["seconds"]), ("velo vm get, 1 % dirty", &got["seconds"])]
-    {
-        report.info(name, seconds.as_f64().context("seconds")?, "s");
-    }
     [path, dest].iter().try_for_each(std::fs::remove_file)?;
     Ok(())
 }
