@@ -50,9 +50,9 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         }
     };
     (0..=PULLERS).try_for_each(|at| hub.limit_rate(at, MBIT)).context("`tc … tbf`")?;
-    let bytes: u64 = if quick { 128 << 20 } else { 2 << 30 };
+    let bytes: u64 = if quick { 128 << 20 } else { 1 << 30 };
     let bound_s = bytes as f64 * 8.0 / (f64::from(MBIT) * 1e6);
-    let size = if quick { "128 MiB" } else { "2 GiB" };
+    let size = if quick { "128 MiB" } else { "1 GiB" };
 
     let velo_s = velo(report, &hub, bytes, bound_s, size)?;
     let scratch = tempfile::tempdir()?;

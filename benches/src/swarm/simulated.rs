@@ -58,7 +58,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let setting = |nodes| Scenario::one_zone(1, if quick { BYTES / 2 } else { BYTES }, nodes, RATE);
     let one_zone = |nodes| format!("simulated, {nodes} nodes in one zone: time / bound");
     let zones = "simulated, 3 zones of 8 nodes: copies over a WAN link";
-    let lossy = if quick { 64 } else { 512 };
+    let lossy = if quick { 64 } else { 128 };
     let failures = format!("simulated, {lossy} nodes, 10 % lost, 5 % slow: time / bound");
 
     let mut plans: Vec<(String, Scenario)> =
