@@ -165,7 +165,7 @@ impl Copier {
         }
         if self.catalog.index.file(id)?.is_none() {
             tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
-            self.ingester.ingest_file(&reference.open()?, *id)?;
+            self.ingester.ingest_file(&*reference.open()?, *id)?;
             // Release the received file, so that it is not registered later in place of this explicitly
             // requested copy.
             self.references.release_held(&[*id]);
