@@ -56,8 +56,9 @@ fn eviction_keeps_the_chain_of_a_pinned_version() {
 #[test]
 fn simultaneous_copies_take_turns_in_a_small_store() {
     let Some((dir, user_dir)) = store_and_user_dirs() else { return };
-    let store = open_small(&dir);
-    let put = |seed| put_in_place(&store, &write(&user_dir, &format!("shard-{seed}"), &noise(1 << 20, seed)));
+    let (store, _) =
+        Store::open(StoreOptions { capacity_bytes: Some(16 << 20), ..options(&dir) }).expect("opens");
+    let put = |seed| put_in_place(&store, &write(&user_dir, &format!("shard-{seed}"), &noise(2 << 20, seed)));
     let ids: Vec<BlobId> = (0..32).map(put).collect();
     let start = std::sync::Barrier::new(ids.len());
     let open = |id| {
