@@ -3,6 +3,7 @@
 use parking_lot::Mutex;
 use velo_config::Fabric;
 use velo_object::NodeId;
+use velo_swarm::DeviceId;
 
 const MAX_NOTES: usize = 64;
 
@@ -15,6 +16,8 @@ pub(crate) enum Subject {
     Peer(NodeId, Fabric),
     /// The RDMA port with this index to a peer.
     Rail(NodeId, usize),
+    /// A disk or a caller's volume.
+    Device(DeviceId),
 }
 
 /// The latest notes, oldest first.

@@ -50,6 +50,8 @@ impl Status {
 impl Status {
     /// The start of the note about a memory tier that cannot use its size.
     pub const MEMORY_NOTE: &str = "the memory tier has a problem: ";
+    /// The start of a note about a device that has stopped.
+    pub const STUCK_NOTE: &str = "a volume is stuck: ";
 
     /// Returns the name of the gauge that is 1 while a configured fabric has no usable port.
     pub fn off_gauge(fabric: &str) -> String {

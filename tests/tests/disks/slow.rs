@@ -89,7 +89,13 @@ fn a_frozen_destination_holds_up_only_its_own_transfer() {
     let mut other = start(&mut small.get(node));
     wait_until("the other transfer ends", || other.try_wait().expect("a child").is_some());
     small.assert_got(&other.wait_with_output().expect("its output"));
+    let is_reported = || {
+        let notes = node.socket().status().expect("velod responds").notes;
+        notes.iter().any(|note| note.starts_with("a volume is stuck") && note.contains(text(volume.dir())))
+    };
+    wait_until("the status names the volume", is_reported);
     volume.freeze(false);
+    wait_until("the report ends", || !is_reported());
 
     assert!(get.wait().expect("a child").success());
     assert_same(&large.source, &destination);

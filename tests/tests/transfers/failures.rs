@@ -1,6 +1,7 @@
 //! Transfers complete with correct bytes although processes die or a source is corrupt.
 
 use std::path::Path;
+use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 use velo_object::{BlobId, NodeId, ObjectId};
@@ -8,7 +9,7 @@ use velo_socket::JobState;
 use velo_tests::content::{random_file, same_file};
 use velo_tests::damage::damage_silently;
 use velo_tests::local::{finish, have, job as job_status, pull};
-use velo_tests::{Cluster, Node, text, wait_until};
+use velo_tests::{Cluster, Node, Settings, text, wait_until};
 
 const BYTES: u64 = 384 << 20;
 
@@ -120,6 +121,24 @@ fn velod_continues_without_control(fabric: &'static str) {
     let status = finish(&mut cluster.nodes[1].socket(), job).expect("velod responds");
     assert_eq!(status.state, JobState::Complete);
     cluster.assert_carried_by(fabric);
+}
+
+#[test]
+fn a_get_says_that_its_node_has_stopped() {
+    let settings =
+        Settings { extra: "[net.limits]\nupload = \"8Mbit/s\"\n".to_owned(), ..Settings::default() };
+    let mut cluster = Cluster::start_with(2, &settings);
+    let source = cluster.path("source");
+    random_file(&source, 6, 64 << 20);
+    let id = put(&cluster.nodes[0], &source).to_string();
+    let mut get = cluster.nodes[1].command(&["get", &id, text(&cluster.path("dest"))]);
+    let get = get.stderr(Stdio::piped()).spawn().expect("velo starts");
+    wait_until("pieces arrive", || cluster.nodes[1].counter("pieces_verified_total") > 0);
+
+    cluster.nodes[1].stop();
+    let output = get.wait_with_output().expect("its output");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && message.contains("velod"), "{message}");
 }
 
 fn a_killed_velod_is_restarted(fabric: &'static str) {

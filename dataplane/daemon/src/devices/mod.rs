@@ -2,6 +2,7 @@
 //! caller's volume to these, so a device that stops holds up only its own transfers.
 
 mod queue;
+mod stuck;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,6 +18,7 @@ use velo_files::page_cache;
 use velo_swarm::DeviceId;
 
 use self::queue::{Depth, Queue};
+pub(crate) use self::stuck::StuckDevices;
 
 /// Stands for the store until a blob has a file on one of its disks.
 pub(crate) const STORE: DeviceId = 0;

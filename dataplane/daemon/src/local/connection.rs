@@ -127,9 +127,11 @@ impl ClientState<'_> {
 
 impl Drop for ClientState<'_> {
     fn drop(&mut self) {
-        // Cancelling a finished job fails harmlessly.
+        let is_stopping = self.context.stopping.load(Ordering::Acquire);
+        let end = if is_stopping { JobState::Failed(stream::cancelled()) } else { JobState::Cancelled };
+        // Ending a finished job fails harmlessly.
         for (job, blobs) in &self.jobs {
-            drop(self.context.jobs.cancel(*job));
+            drop(self.context.jobs.end(*job, end.clone()));
             self.context.store.release_received(blobs);
         }
         if let Some(node) = self.forced_fabric_peer {

@@ -30,7 +30,7 @@ fn is_disconnected(context: &Context, connection: &Connection) -> bool {
     context.stopping.load(Ordering::Acquire) || (polled && poll_fds[0].revents().intersects(hung_up))
 }
 
-fn cancelled() -> Error {
+pub(super) fn cancelled() -> Error {
     error(ErrorCode::Cancelled, "velod is stopping: try again when it runs")
 }
 

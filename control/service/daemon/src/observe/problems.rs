@@ -157,8 +157,8 @@ pub(super) fn find(
             }
             let off_notes = velo_config::Fabric::ALL.map(|fabric| status.off_note(fabric.name()));
             for note in &status.notes {
-                let is_warning =
-                    off_notes.contains(&Some(note)) || note.starts_with(velo_socket::Status::MEMORY_NOTE);
+                let is_warning = off_notes.contains(&Some(note))
+                    || [Status::MEMORY_NOTE, Status::STUCK_NOTE].iter().any(|start| note.starts_with(start));
                 let severity = if is_warning { Severity::Warning } else { Severity::Note };
                 report(severity, name_nodes(&cluster.roster(), note));
             }

@@ -36,7 +36,7 @@ use super::task_queue::TaskQueue;
 use super::tree_packs::TreePacks;
 use super::wants::{Restriction, Stage, Wants};
 use super::withheld::Withheld;
-use crate::devices::{Devices, STORE, device_of};
+use crate::devices::{Devices, STORE, StuckDevices, device_of};
 
 /// Minimum time without progress before a job is reported as waiting.
 pub(super) const WAITING_AFTER_US: u64 = 500_000;
@@ -50,6 +50,7 @@ pub(super) struct Transfers {
     wants: Wants,
     admission: Admission,
     turns: Turns,
+    stuck: StuckDevices,
     /// Callers' files for blobs that their job has not added to the want list yet.
     sinks: HashMap<(JobId, BlobId), File>,
     store: Store,
@@ -69,6 +70,7 @@ impl Transfers {
             wants: Wants::default(),
             admission: Admission::default(),
             turns: Turns::default(),
+            stuck: StuckDevices::default(),
             sinks: HashMap::new(),
             tasks: Tasks { store: store.clone(), of_store: tasks, devices, shared: shared.clone() },
             store,
@@ -315,6 +317,7 @@ impl Transfers {
 
     pub(super) fn tick(&mut self, now: u64, swarm: &mut Swarm) {
         let stalled = self.tasks.devices.check();
+        self.stuck.update(now, &stalled, &self.shared.metrics.notes);
         self.overtake_stalled(now, swarm, &stalled);
         swarm.planner.set_stalled_devices(stalled);
         self.find_sourceless(now, swarm);
