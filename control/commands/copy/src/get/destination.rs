@@ -11,13 +11,15 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use velo_context::exit::Failure;
+use velo_context::output;
 use velo_object::Readers;
 use velo_object::tree::path_text;
 
+use super::pages::{FreeSpace, free_space};
 use super::selection::Selection;
 use crate::beneath;
 
@@ -105,10 +107,31 @@ impl Destination {
         self.path.join(path_text(path)).display().to_string()
     }
 
+    fn free_space(&self) -> anyhow::Result<FreeSpace> {
+        free_space(self.root.as_fd())
+            .with_context(|| format!("cannot query the free space of {}", self.path.display()))
+    }
+
     /// Returns the free space of the file system.
     pub fn free_bytes(&self) -> anyhow::Result<u64> {
-        super::pages::free_bytes(self.root.as_fd())
-            .with_context(|| format!("cannot query the free space of {}", self.path.display()))
+        Ok(self.free_space()?.bytes)
+    }
+
+    /// Fails unless this many bytes are free.
+    pub fn ensure_free_space(&self, needed_bytes: u64) -> anyhow::Result<()> {
+        let FreeSpace { bytes: free_bytes, is_limited_by_memory } = self.free_space()?;
+        if needed_bytes <= free_bytes {
+            return Ok(());
+        }
+        let [needed, free] = [needed_bytes, free_bytes].map(output::bytes);
+        let place = self.path.display();
+        if is_limited_by_memory {
+            bail!(
+                "{place} is in memory, where the memory limit of this command leaves {free}, and {needed} are needed: \
+                 raise that limit, or remove files there"
+            );
+        }
+        bail!("{place} has {free} free and {needed} are needed: free space, or start anyway with --force")
     }
 
     /// Returns whether all `others` are on this file system, and it supports reflinks.

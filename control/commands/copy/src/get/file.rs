@@ -17,7 +17,7 @@ use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
 use super::{Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
-use super::{ensure_free_space, fetch, in_place, release, sink, special};
+use super::{fetch, in_place, release, sink, special};
 
 impl Get<'_> {
     pub(super) fn write_file(
@@ -53,7 +53,7 @@ impl Get<'_> {
             let space_check = match written_bytes.filter(|_| !self.options.force) {
                 Some(size) => {
                     let needed = size.saturating_sub(received).saturating_add(SPARE_BYTES);
-                    ensure_free_space(needed, destination.free_bytes()?, &destination.display_path(b""))
+                    destination.ensure_free_space(needed)
                 }
                 None => Ok(()),
             };
@@ -92,11 +92,7 @@ impl Get<'_> {
         let stored = velod.stat_one(id.blob)?.map_or(size, |stat| stat.stored_bytes.min(size));
         let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
         if !shared && !self.options.force {
-            ensure_free_space(
-                stored.saturating_add(SPARE_BYTES),
-                destination.free_bytes()?,
-                &destination.display_path(b""),
-            )?;
+            destination.ensure_free_space(stored.saturating_add(SPARE_BYTES))?;
         }
         self.progress.phase("writing");
         self.progress.total(size);

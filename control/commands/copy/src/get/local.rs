@@ -122,7 +122,7 @@ impl Source for Local<'_, '_> {
 
     fn needed_bytes(&mut self, entry: &Entry<'_>, slot: &Slot) -> anyhow::Result<u64> {
         // A sparse file may fit into the memory limit, but its holes are known only once it is stored.
-        if Some(super::pages::free_bytes(slot.dir.as_fd())?) == velo_config::cgroup::memory_limit_bytes() {
+        if super::pages::free_space(slot.dir.as_fd())?.is_limited_by_memory {
             let id = ObjectId { kind: velo_object::ObjectKind::Blob, blob: entry.blob };
             fetch(self.get.node, &[id], false, self.get.limits, self.get.progress)?;
         }

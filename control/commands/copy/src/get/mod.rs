@@ -48,7 +48,6 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::bail;
 use serde::Serialize;
 use velo_api::PathFilter;
 use velo_context::exit::{self, Failure};
@@ -295,17 +294,6 @@ pub fn list_paths(paths: impl ExactSizeIterator<Item = String>) -> String {
     let (count, limit) = (paths.len(), if output::is_long() { usize::MAX } else { 10 });
     let text = paths.take(limit).collect::<Vec<_>>().join(", ");
     if count > limit { format!("{text} and {} more, which --long lists", count - limit) } else { text }
-}
-
-/// Fails unless `needed` bytes are free.
-pub fn ensure_free_space(needed: u64, free: u64, place: &str) -> anyhow::Result<()> {
-    if needed > free {
-        let is_memory_limit = velo_config::cgroup::memory_limit_bytes() == Some(free);
-        let remedy = if is_memory_limit { "raise the memory limit of this command" } else { "free space" };
-        let (needed, free) = (output::bytes(needed), output::bytes(free));
-        bail!("{place} has {free} free and {needed} are needed: {remedy}, or start anyway with --force");
-    }
-    Ok(())
 }
 
 /// Returns the number of threads for hashing and copying.

@@ -17,7 +17,8 @@ pub(super) fn charge_to_caller(velod: &Client, file: &File, size_bytes: u64) {
     let is_new = |metadata: &Metadata| metadata.len() != size_bytes;
     // A larger file is either sparse, or fails when it is written.
     let fits = |metadata: Metadata| {
-        free_bytes(file.as_fd()).is_ok_and(|free| size_bytes <= free.saturating_add(metadata.blocks() * 512))
+        free_space(file.as_fd())
+            .is_ok_and(|free| size_bytes <= free.bytes.saturating_add(metadata.blocks() * 512))
     };
     if size_bytes > 0
         && is_on_tmpfs(file)
@@ -29,12 +30,21 @@ pub(super) fn charge_to_caller(velod: &Client, file: &File, size_bytes: u64) {
     }
 }
 
-/// Returns the space that this process can fill on a file system. Without swap, its memory limit applies to tmpfs.
-pub(super) fn free_bytes(file: BorrowedFd<'_>) -> rustix::io::Result<u64> {
+/// The space that this process can fill on a file system.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FreeSpace {
+    pub(super) bytes: u64,
+    /// Whether the memory limit of this process leaves less than the file system. Without swap, it applies to tmpfs.
+    pub(super) is_limited_by_memory: bool,
+}
+
+pub(super) fn free_space(file: BorrowedFd<'_>) -> rustix::io::Result<FreeSpace> {
     let volume = rustix::fs::fstatvfs(file)?;
+    let volume_bytes = volume.f_bavail.saturating_mul(volume.f_frsize);
     let is_in_memory = is_on_tmpfs(file) && rustix::system::sysinfo().totalswap == 0;
-    let limit_bytes = is_in_memory.then(velo_config::cgroup::memory_limit_bytes).flatten();
-    Ok(volume.f_bavail.saturating_mul(volume.f_frsize).min(limit_bytes.unwrap_or(u64::MAX)))
+    let memory_bytes =
+        is_in_memory.then(velo_config::cgroup::free_memory_bytes).flatten().unwrap_or(u64::MAX);
+    Ok(FreeSpace { bytes: volume_bytes.min(memory_bytes), is_limited_by_memory: memory_bytes < volume_bytes })
 }
 
 /// Whether nothing has arrived in a file since [`charge_to_caller`].

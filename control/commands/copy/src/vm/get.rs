@@ -25,7 +25,7 @@ use velo_socket::Client;
 
 use super::chain::{self, Loader, Plan};
 use super::{Device, blob, resolve_image, verified, with_progress};
-use crate::get::{self, Destination, Sink, Traffic, ensure_free_space, threads};
+use crate::get::{self, Destination, Sink, Traffic, threads};
 use crate::get::{Rescue, image_lock};
 use crate::put::Stamp;
 use crate::readers;
@@ -302,7 +302,7 @@ impl Get<'_> {
         let mut destination = Destination::open(parent.unwrap_or(Path::new(".")))?;
         let shared = destination.shares_extents_with(&self.node.config.content_dirs());
         if !self.force && !shared {
-            ensure_free_space(bytes, destination.free_bytes()?, &destination.display_path(b""))?;
+            destination.ensure_free_space(bytes)?;
         }
         Rescue {
             node: self.node,

@@ -12,9 +12,7 @@ use crate::get::destination::{RestrictedDirs, open_regular_file};
 use crate::get::selection::Selection;
 use crate::get::staging::{Replacement, Slot, Staging};
 use crate::get::survey::{ExistingEntry, Survey};
-use crate::get::{
-    Destination, Keep, Request, SPARE_BYTES, Summary, compare, ensure_free_space, folding, image_lock,
-};
+use crate::get::{Destination, Keep, Request, SPARE_BYTES, Summary, compare, folding, image_lock};
 
 /// The limit for received files that wait for their final names. velod holds at most 4,096 of them.
 const MAX_STAGED_SINKS: u64 = 4000;
@@ -122,7 +120,7 @@ impl Driver<'_> {
             }
         }
         if !self.force {
-            ensure_free_space(needed_bytes, free_bytes, &destination.display_path(b""))?;
+            destination.ensure_free_space(needed_bytes)?;
         }
         Ok(needed_bytes <= free_bytes)
     }

@@ -25,7 +25,7 @@ use super::driver::{Driver, FilePlan, Plan, Source, file_summary};
 use super::place::Placed;
 use super::selection::Selection;
 use super::staging::{Replacement, Staging};
-use super::{Destination, Request, SPARE_BYTES, Summary, ensure_free_space, special, temporary};
+use super::{Destination, Request, SPARE_BYTES, Summary, special, temporary};
 
 /// The number of large files that are received at once.
 const OPEN_FILES: usize = 64;
@@ -152,11 +152,7 @@ impl Source for Server<'_> {
         let received_bytes = temporary::received_bytes(plan.dir.as_fd(), plan.name, &content.blob);
         if !self.get.force && content.size_bytes > received_bytes {
             let needed_bytes = (content.size_bytes - received_bytes).saturating_add(SPARE_BYTES);
-            ensure_free_space(
-                needed_bytes,
-                plan.destination.free_bytes()?,
-                &plan.destination.display_path(b""),
-            )?;
+            plan.destination.ensure_free_space(needed_bytes)?;
         }
         let sink = plan.open_sink(Some(content.size_bytes))?;
         let summary = self
