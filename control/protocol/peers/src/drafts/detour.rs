@@ -1,7 +1,8 @@
 //! Leaves slow peers for the server, as long as that is measurably faster.
 //!
 //! A node cannot see whether its peers or its own disk and link are the limit. So it downloads a few of the pieces that
-//! it waits for, and goes on only if its total rate has at least doubled. The board grants those runs like any others.
+//! it waits for, and goes on only if its total rate has at least doubled. A small trial has few connections, each of which
+//! the server may limit, so it needs less gain. The board grants those runs like any others.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -15,7 +16,12 @@ const MIN_WAIT_S: f64 = 15.0;
 /// slowly, and any trial would beat its first rate.
 const PATIENCE: Duration = Duration::from_millis(500);
 const MAX_SWARM_FACTOR: u32 = 32;
+/// Fewer pieces would overstate the rate of slow peers.
+const MIN_MEASURED_PIECES: u64 = 3;
 const MIN_SPEEDUP: f64 = 2.0;
+/// A trial of fewer pieces is small, and succeeds with this speedup.
+const SMALL_TRIAL_PIECES: u64 = 16;
+const MIN_SMALL_SPEEDUP: f64 = 1.25;
 /// The factor for the length of the next trial after a success, and for the patience after a failure.
 const GROWTH: u32 = 4;
 /// The first trial has at most 1/n of the awaited pieces.
@@ -53,7 +59,8 @@ impl Detour {
             *self.fewest_participants.insert(participants.min(self.fewest_participants.unwrap_or(u32::MAX)));
         let (since, earlier) = *self.since.get_or_insert((now, present));
         let elapsed = now.duration_since(since);
-        let rate = present.saturating_sub(earlier) as f64 / elapsed.as_secs_f64();
+        let arrived = present.saturating_sub(earlier);
+        let rate = arrived as f64 / elapsed.as_secs_f64();
         let backlog: u64 = awaited.iter().map(|range| range.end - range.start).sum();
         let patience = PATIENCE.saturating_mul(
             rank.max(2)
@@ -67,12 +74,14 @@ impl Detour {
                 if !rest.is_empty() && elapsed.as_secs_f64() * trial.usual_rate < trial.length as f64 {
                     return rest;
                 }
-                let is_faster = rest.is_empty() && rate >= MIN_SPEEDUP * trial.usual_rate;
+                let speedup = rate / trial.usual_rate;
+                let is_faster = rest.is_empty() && speedup >= MIN_SPEEDUP
+                    || trial.length < SMALL_TRIAL_PIECES && speedup >= MIN_SMALL_SPEEDUP;
                 self.failures += u32::from(!is_faster);
                 is_faster.then_some((trial.length * u64::from(GROWTH), trial.usual_rate))
             }
-            None if elapsed < patience => return Vec::new(),
-            None => (rate > 0.0 && backlog as f64 > rate * MIN_WAIT_S)
+            None if elapsed < patience || arrived < MIN_MEASURED_PIECES => return Vec::new(),
+            None => (backlog as f64 > rate * MIN_WAIT_S)
                 .then_some(((2 * rate as u64).min(backlog / TRIAL_SHARE), rate)),
         };
         self.since = Some((now, present));
@@ -128,6 +137,27 @@ mod tests {
         assert_eq!(fetch(25, 500), (10, 0), "the peers are quick enough");
     }
 
+    /// A peer sends a piece every 8 s. Each connection to the server takes two pieces, and needs 10 s for each.
+    #[test]
+    fn a_server_that_limits_each_connection_gets_enough_of_them() {
+        let start = Instant::now();
+        let mut detour = Detour::default();
+        let mut missing: Vec<u64> = (0..100).collect();
+        let mut due_at = std::collections::HashMap::new();
+        let end_s = (1..1000).find(|&second| {
+            let awaited = missing.iter().map(|index| *index..index + 1).collect();
+            let present = 100 - missing.len() as u64;
+            let due = detour.update(start + Duration::from_secs(second), &awaited, present, 2);
+            for index in due.into_iter().flatten() {
+                due_at.entry(index).or_insert(second + 10 * (1 + index % 2));
+            }
+            missing.retain(|index| due_at.get(index).is_none_or(|at| *at > second));
+            missing.truncate(missing.len().saturating_sub(usize::from(second % 8 == 2)));
+            missing.is_empty()
+        });
+        assert!(matches!(end_s, Some(..=120)), "{end_s:?}; the peer alone needs 800 s");
+    }
+
     #[test]
     fn the_first_node_of_a_large_swarm_lets_it_start() {
         let start = Instant::now();
@@ -139,6 +169,6 @@ mod tests {
                 !detour.update(start + Duration::from_secs(second), &awaited, second, participants).is_empty()
             })
         };
-        assert_eq!([2, 24, 500].map(first_trial_s), [Some(2), Some(24), Some(32)]);
+        assert_eq!([2, 24, 500].map(first_trial_s), [Some(3), Some(24), Some(32)]);
     }
 }
