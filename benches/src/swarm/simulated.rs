@@ -11,8 +11,11 @@ use velo_tests::sim::swarm::{FinalState, GBIT, Outcome, Scenario, World, chaos};
 use crate::chart::{self, Curve, Scale};
 use crate::report::Report;
 
-/// A shard of a model. The start of a swarm takes a fixed time, so larger content comes closer to the bound.
+const MODEL_BYTES: u64 = 140_000_000_000;
+/// Most rows move a shard, because a model for 512 nodes would take most of an hour. The start and the end of a swarm take
+/// a fixed time, so their limits are the delays that a model may have.
 const BYTES: u64 = 20_000_000_000;
+const MODEL_BOUND_S: f64 = MODEL_BYTES as f64 / RATE;
 const RATE: f64 = 100.0 * GBIT;
 const SWARMS: [usize; 3] = [8, 64, 512];
 
@@ -26,6 +29,10 @@ struct Run {
 impl Run {
     fn ratio(&self) -> f64 {
         self.makespan_s / self.bound_s
+    }
+
+    fn delay_s(&self) -> f64 {
+        self.makespan_s - self.bound_s
     }
 }
 
@@ -56,15 +63,17 @@ fn run_all(report: &mut Report, plans: Vec<(String, Scenario)>) -> anyhow::Resul
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let swarms = if quick { &SWARMS[..2] } else { &SWARMS[..] };
     let setting = |nodes| Scenario::one_zone(1, if quick { BYTES / 2 } else { BYTES }, nodes, RATE);
-    let one_zone = |nodes| format!("simulated, {nodes} nodes in one zone: time / bound");
+    let one_zone = |nodes| format!("simulated, {nodes} nodes in one zone: time beyond the bound");
+    let model = "simulated, 140 GB to 64 nodes: time / bound";
     let zones = "simulated, 3 zones of 8 nodes: copies over a WAN link";
     let lossy = if quick { 64 } else { 128 };
-    let failures = format!("simulated, {lossy} nodes, 10 % lost, 5 % slow: time / bound");
+    let failures = format!("simulated, {lossy} nodes, 10 % lost, 5 % slow: time beyond the bound");
 
     let mut plans: Vec<(String, Scenario)> =
         swarms.iter().map(|&nodes| (one_zone(nodes), setting(nodes))).collect();
     plans.push((zones.to_owned(), setting(24).three_zones()));
     plans.push((failures.clone(), setting(lossy).with_failures()));
+    plans.extend((!quick).then(|| (model.to_owned(), Scenario::one_zone(1, MODEL_BYTES, 64, RATE))));
     plans.retain(|(name, _)| report.is_selected(name));
     let mut curve = Vec::new();
     for (name, run) in run_all(report, plans)? {
@@ -72,9 +81,11 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             report.at_most(&name, run.outcome.wan_copies, "copies", 1.05, 1.0);
             report.info("the same: time / bound", run.ratio(), "×");
         } else if name == failures {
-            report.at_most(&name, run.ratio(), "×", 1.3, 1.15);
-        } else {
+            report.at_most(&name, run.delay_s(), "s", 0.3 * MODEL_BOUND_S, 0.15 * MODEL_BOUND_S);
+        } else if name == model {
             report.at_most(&name, run.ratio(), "×", 1.15, 1.05);
+        } else {
+            report.at_most(&name, run.delay_s(), "s", 0.15 * MODEL_BOUND_S, 0.05 * MODEL_BOUND_S);
             curve.push((run.setting.nodes.len() - 1, run));
         }
     }
