@@ -138,7 +138,9 @@ fn a_get_says_that_its_node_has_stopped() {
     cluster.nodes[1].stop();
     let output = get.wait_with_output().expect("its output");
     let message = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && message.contains("velod"), "{message}");
+    // The connection may end before the last status arrives.
+    assert!(["is stopping", "closed the connection"].iter().any(|text| message.contains(text)), "{message}");
+    assert!(!output.status.success());
 }
 
 fn a_killed_velod_is_restarted(fabric: &'static str) {
