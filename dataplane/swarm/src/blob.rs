@@ -287,6 +287,11 @@ impl Blob {
         self.holders.iter().any(|holder| holder.is_puller)
     }
 
+    /// Returns the number of sources that have announced a piece.
+    pub(crate) fn copies(&self, index: u64) -> usize {
+        self.holders.iter().filter(|holder| holder.has(index)).count()
+    }
+
     /// Returns the first unrequested piece at or after `from` that a holder has, except holes.
     pub(crate) fn next_available(&self, holder: &Holder, from: u64) -> Option<u64> {
         let available = match &holder.map {

@@ -181,8 +181,7 @@ impl Picker {
             sample_len += 1;
             from = index + 1;
         }
-        let copies = |index: &&u64| blob.holders.iter().filter(|holder| holder.has(**index)).count();
-        let index = *sample[..sample_len].iter().min_by_key(copies)?;
+        let index = *sample[..sample_len].iter().min_by_key(|index| blob.copies(**index))?;
         blob.cursor = mix(blob.cursor ^ self.random_seed ^ index) % blob.unrequested.len();
         Some(index)
     }

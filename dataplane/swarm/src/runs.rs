@@ -2,6 +2,9 @@
 //!
 //! The search is then paid once for the run, and the reads in flight go to a few neighbours instead of all. Each piece
 //! is still requested, verified and passed on by itself.
+//!
+//! A run ends before a piece that is less rare. Otherwise common pieces would take the uplinks of the few nodes that have new
+//! ones, and a large swarm would reach only two thirds of its links' rate.
 
 use velo_object::PIECE_BYTES;
 
@@ -26,16 +29,18 @@ pub(crate) struct Run {
     pub(crate) source: SourceSlot,
     pub(crate) slot: BlobSlot,
     last: u64,
+    /// The number of sources that have the last piece, once it is counted.
+    copies: Option<usize>,
     remaining: u64,
 }
 
 impl Run {
     /// Returns the rest of a run that begins with `first`.
     pub(crate) fn after(source: SourceSlot, slot: BlobSlot, first: u64, length: u64) -> Self {
-        Self { source, slot, last: first, remaining: length - 1 }
+        Self { source, slot, last: first, copies: None, remaining: length - 1 }
     }
 
-    /// Takes the next piece that is needed, and that the source can serve.
+    /// Takes the next piece that is needed and that the source can serve, unless it is less rare.
     pub(crate) fn next_piece(&mut self, now: u64, blob: &Blob, source: &Source) -> Option<u64> {
         self.remaining = self.remaining.checked_sub(1)?;
         let is_sound = blob.phase == Phase::Open
@@ -44,7 +49,11 @@ impl Run {
         let holder = blob
             .holder(self.source)
             .filter(|holder| is_sound && holder.is_puller && holder.is_eligible(now, blob.size))?;
-        self.last = blob.next_available(holder, self.last + 1)?;
-        Some(self.last)
+        let next = blob.next_available(holder, self.last + 1)?;
+        let max_copies = self.copies.unwrap_or_else(|| blob.copies(self.last));
+        let copies = Some(blob.copies(next)).filter(|copies| *copies <= max_copies)?;
+        self.last = next;
+        self.copies = Some(copies);
+        Some(next)
     }
 }
