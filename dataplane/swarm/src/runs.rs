@@ -57,3 +57,32 @@ impl Run {
         Some(next)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use velo_object::{BlobId, NodeId};
+
+    use super::*;
+    use crate::action::SourceInfo;
+    use crate::bits::Bits;
+    use crate::blob::{HaveMap, Holder};
+
+    #[test]
+    fn a_run_ends_before_a_piece_that_more_sources_have() {
+        let size_bytes = 8 * PIECE_BYTES;
+        let mut blob = Blob::new(BlobId::of(b"blob"), 0, 0);
+        blob.set_size(size_bytes, None);
+        blob.phase = Phase::Open;
+        for (slot, pieces) in [(0, 0b0111_1011), (1, 0b0010_0011)] {
+            let map = HaveMap::Partial(Bits::from_words(8, &[pieces]));
+            blob.holders.push(Holder { size: Some(size_bytes), map, is_puller: true, ..Holder::new(slot) });
+        }
+        let source = Source::new(0, NodeId::from_bytes([1; 32]), SourceInfo { distance: 1 });
+        let rest = |length| {
+            let mut run = Run::after(0, 0, 0, length);
+            Vec::from_iter(std::iter::from_fn(|| run.next_piece(0, &blob, &source)))
+        };
+        assert_eq!(rest(16), [1, 3, 4]);
+        assert_eq!(rest(2), [1]);
+    }
+}
