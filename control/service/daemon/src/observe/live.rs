@@ -19,7 +19,7 @@ use velo_object::NodeId;
 use velo_runtime::now_ms;
 use velo_socket::Status;
 
-use crate::observe::causes::Causes;
+use crate::observe::causes::{Causes, decisive};
 use crate::observe::efficiency::Efficiency;
 use crate::observe::problems::{self, ErrorCounts};
 use crate::observe::records::Records;
@@ -137,7 +137,7 @@ impl Live {
         let download = self.causes.of_downloads(status, demand.source, demand.waits_for_origin).await;
         self.records.charge(|kind, peers| match kind {
             TransferKind::Job | TransferKind::Import => download.clone(),
-            TransferKind::Download => self.causes.of_client(peers).or_else(|| download.clone()),
+            TransferKind::Download => decisive(self.causes.of_client(peers), download.clone()),
             TransferKind::Upload => strain.clone(),
         });
     }

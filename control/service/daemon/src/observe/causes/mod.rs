@@ -55,6 +55,15 @@ pub(crate) fn download_limits(limits: &velo_config::Limits) -> Vec<(&'static str
     all.into_iter().map(|(key, rate)| (key, rate.0 / 8)).filter(|(_, rate)| *rate > 0).collect()
 }
 
+/// Returns the first of two causes, except that busy processors give way to a rate limit. Other programs can keep them
+/// busy, and more of them would not speed up a transfer that reaches its limit.
+pub(super) fn decisive(first: Option<Cause>, second: Option<Cause>) -> Option<Cause> {
+    match [&first, &second].map(|cause| cause.as_ref().map(|cause| cause.kind)) {
+        [Some(CauseKind::Processor), Some(CauseKind::RateLimit)] => second,
+        _ => first.or(second),
+    }
+}
+
 /// A source's answer to one receiver.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -196,7 +205,7 @@ impl Causes {
         };
         Report {
             has_measured: !state.window.duration().is_zero(),
-            strain: state.window.strain(self.name()).or((deferred > 0).then(limit)),
+            strain: decisive(state.window.strain(self.name()), (deferred > 0).then(limit)),
             path: state.window.path(|socket| {
                 other.contains(&socket.peer)
                     || ips.contains(&socket.peer.ip())
@@ -249,12 +258,17 @@ impl Causes {
         candidate: Option<NodeId>,
         is_waiting: bool,
     ) -> Option<Cause> {
+        match self.strain() {
+            Some(strain) if strain.kind != CauseKind::Processor => Some(strain),
+            strain => decisive(strain, self.of_supply(status, candidate, is_waiting).await),
+        }
+    }
+
+    /// Returns the limit of this node's downloads, apart from the resources of its host.
+    async fn of_supply(&self, status: &Status, candidate: Option<NodeId>, is_waiting: bool) -> Option<Cause> {
         let source = {
             let mut state = self.state.lock();
             let State { window, upstream, throttled_at, .. } = &mut *state;
-            if let Some(strain) = window.strain(self.name()) {
-                return Some(strain);
-            }
             let received = |node: &NodeId| {
                 window.increase(|sample| sample.received_bytes.get(node).copied().unwrap_or(0))
             };
@@ -302,7 +316,7 @@ impl Causes {
         // A source that keeps the network busy is fast enough, whatever else it does.
         let network = path.cause(&name, self.name());
         // A packet fabric also counts the reads that a source has deferred as lost.
-        network.or(strain.or(upstream).filter(|_| !path.waits_for_receiver())).or(loss)
+        network.or(decisive(strain, upstream).filter(|_| !path.waits_for_receiver())).or(loss)
     }
 
     async fn ask(&self, node: NodeId) -> Option<Report> {
@@ -310,6 +324,27 @@ impl Causes {
         match self.cluster.peers().request(node, &PeerRequest::Strain, QUERY_TIMEOUT).await.ok()? {
             PeerResponse::Overview(json) => serde_json::from_str(&json).ok(),
             _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_processors_do_not_hide_a_rate_limit() {
+        let [busy, limit, disk, link] =
+            [CauseKind::Processor, CauseKind::RateLimit, CauseKind::Disk, CauseKind::Link]
+                .map(|kind| Some(Cause::new(kind, "a", "measured")));
+        for (first, second, expected) in [
+            (&busy, &limit, &limit),
+            (&busy, &link, &busy),
+            (&busy, &None, &busy),
+            (&disk, &limit, &disk),
+            (&None, &link, &link),
+        ] {
+            assert_eq!(&decisive(first.clone(), second.clone()), expected);
         }
     }
 }
