@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use velo_tests::content::{many_files, random_file};
+use velo_tests::services::http;
 use velo_tests::{Cluster, text, wait_until};
 
 #[test]
@@ -71,4 +72,23 @@ fn a_transfer_is_explained_and_measured() {
     let measured =
         |finding: &&Value| finding["what"].as_str().is_some_and(|label| label.starts_with("from "));
     assert!(findings.iter().find(measured).is_some_and(|finding| finding["verdict"] != "error"), "{found}");
+}
+
+#[test]
+fn a_speed_test_leaves_no_records() {
+    let cluster = Cluster::start(2);
+    let (source, node, file) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("file"));
+    let records = || -> Vec<u64> {
+        let url = format!("http://{}/v1/transfers", node.http().expect("an address"));
+        let bearer = format!("Bearer {}", node.token());
+        let (_, _, body) = http("GET", &url, &[("Authorization", bearer.as_str())], &[]);
+        let records: Vec<velo_api::Transfer> = serde_json::from_slice(&body).expect("records");
+        records.iter().map(|record| record.job).collect()
+    };
+    random_file(&file, 1, 500_000);
+    node.ok(&["pin", source.json(&["put", text(&file)])["id"].as_str().expect("an id")]);
+    let before = records();
+    assert!(!before.is_empty());
+    node.ok(&["bench", "--peer", &source.id(), "--size", "1MiB"]);
+    assert_eq!(records(), before);
 }

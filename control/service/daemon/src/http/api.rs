@@ -563,5 +563,7 @@ pub(super) async fn speed_test(
 ) -> JsonResult<SpeedTestReply> {
     let node = find_running_member(&app.services, &request.node)?;
     let result = app.services.speed_tests.request_test_content(node, &request).await;
-    result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
+    let reply = result.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))?;
+    app.services.live.records.note_test_content(reply.blobs.iter().filter_map(|id| id.parse().ok()));
+    Ok(Json(reply))
 }

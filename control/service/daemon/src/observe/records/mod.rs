@@ -85,6 +85,8 @@ pub(crate) struct Records {
     urls: Arc<Urls>,
     feed: Feed,
     requests: Mutex<BoundedCache<ObjectId, Request, 1024>>,
+    /// The content of recent speed tests.
+    test_content: Mutex<BoundedCache<ObjectId, (), 4096>>,
     /// Keeps an earlier list of jobs from replacing a later one.
     refreshing: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -128,7 +130,9 @@ impl State {
         let before = std::mem::replace(&mut self.origin, now);
         let rank = |record: &Record| match record.last.view.kind {
             TransferKind::Import => Some(1 + u8::from(!record.last.is_on_demand)),
-            TransferKind::Job => (record.last.view.received_bytes == 0).then_some(0),
+            TransferKind::Job => {
+                (record.last.view.received_bytes == 0 || record.last.view.what.contains("://")).then_some(0)
+            }
             TransferKind::Download | TransferKind::Upload => None,
         };
         let mut readers = Vec::from_iter(
@@ -176,6 +180,7 @@ impl Records {
             urls,
             feed,
             requests: Mutex::default(),
+            test_content: Mutex::default(),
             refreshing: Default::default(),
             state: Mutex::default(),
         }
@@ -184,6 +189,18 @@ impl Records {
     /// Remembers under which name a caller has asked for some content.
     pub(crate) fn note_request(&self, id: ObjectId, reference: &str, who: String) {
         self.requests.lock().insert(id, Request { reference: reference.to_owned(), who, at_ms: now_ms() });
+    }
+
+    /// Leaves out the jobs of a speed test. They number hundreds, and would displace the records of real transfers.
+    pub(crate) fn note_test_content(&self, ids: impl Iterator<Item = ObjectId>) {
+        let mut known = self.test_content.lock();
+        for id in ids {
+            known.insert(id, ());
+        }
+    }
+
+    fn is_speed_test(&self, job: &JobStatus) -> bool {
+        job.roots.first().is_some_and(|root| self.test_content.lock().get(root).is_some())
     }
 
     /// Reads the present state of all transfers. Returns velod's jobs.
@@ -208,7 +225,8 @@ impl Records {
             }
         }
         for job in &jobs {
-            if is_new(state, (TransferKind::Job, job.job), job.state.is_active()) {
+            if is_new(state, (TransferKind::Job, job.job), job.state.is_active()) && !self.is_speed_test(job)
+            {
                 self.update_job(state, job);
             }
         }
