@@ -171,3 +171,10 @@ fn settings_before_and_after_the_command_both_apply() {
         assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), value, "{output:?}");
     }
 }
+
+#[test]
+fn trust_offers_only_the_rights_that_a_job_can_have() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let help = String::from_utf8(velo(dir.path(), &["token", "trust", "--help"]).stdout).expect("UTF-8");
+    assert!(help.contains("--write") && !help.contains("--administer"), "{help}");
+}

@@ -55,6 +55,14 @@ fn a_job_gets_the_rights_of_its_closest_mapping_and_others_get_none() {
             && !trust("x --subject * --read a")
             && !trust("x --subject s --administer a")
     );
+    let request = json!({
+        "label": "x",
+        "grants": [{ "right": "administer", "on": "a" }],
+        "expires_s": 60,
+        "trust": { "issuer": issuer, "audience": "velo", "conditions": [{ "subject": "s" }] },
+    });
+    let (_, refusal) = call(node.http(), &node.token(), "POST /v1/tokens", request.to_string());
+    assert!(refusal.contains("a job cannot administer"), "{refusal}");
 
     let now = UNIX_EPOCH.elapsed().expect("a time").as_secs();
     let claims = |changes: Value| {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_api::{AccessTokenRequest, Condition, Trust, routes};
+use velo_api::{AccessTokenRequest, Condition, Scope, Trust, routes};
 use velo_context::exit::Failure;
 use velo_context::node::Node;
 use velo_context::output;
@@ -14,7 +14,8 @@ use super::{Rights, Success, describe};
 /// Give rights to the jobs of Kubernetes, GitHub Actions, GitLab or another OpenID Connect issuer
 ///
 /// A job presents its own short-lived token as VELO_ACCESS_TOKEN, so it needs no stored secret. If several entries match,
-/// that with the most conditions applies. `velo token revoke` ends an entry.
+/// that with the most conditions applies. `velo token revoke` ends an entry. A job cannot administer, because it could
+/// then create a lasting token.
 #[derive(Debug, clap::Args)]
 pub struct TrustJobs {
     /// The name in listings and in the audit log
@@ -31,7 +32,7 @@ pub struct TrustJobs {
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_claim)]
     claim: Vec<Condition>,
     #[command(flatten)]
-    rights: Rights,
+    rights: JobRights,
     /// The issuer's keys, if the nodes cannot use its discovery document
     #[arg(long, value_name = "URL")]
     keys_url: Option<String>,
@@ -55,6 +56,20 @@ struct Jobs {
     /// The namespace of Kubernetes, or the group of GitLab
     #[arg(long, value_name = "NAME")]
     namespace: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(required = true)]
+struct JobRights {
+    /// See names, their versions and holders, and the live page
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    observe: Vec<Scope>,
+    /// Read content, and fetch it to nodes
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    read: Vec<Scope>,
+    /// Upload content, and change names and their policies
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    write: Vec<Scope>,
 }
 
 fn parse_claim(text: &str) -> Result<Condition, &'static str> {
@@ -88,9 +103,10 @@ impl TrustJobs {
             keys_url: self.keys_url,
             certificates: self.ca_file.map(read_certificates).transpose()?,
         };
+        let JobRights { observe, read, write } = self.rights;
         let request = AccessTokenRequest {
             label: self.label,
-            grants: self.rights.into_grants(),
+            grants: Rights { observe, read, write, administer: Vec::new() }.into_grants(),
             expires_s: self.expires.as_secs(),
             shares: Vec::new(),
             trust: Some(trust),
