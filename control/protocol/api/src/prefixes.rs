@@ -34,7 +34,7 @@ pub struct PrefixUsage {
     pub limits: PrefixView,
     /// The size of its different files, including unfinished uploads to this node.
     pub used_bytes: u64,
-    /// Its pinned content, the largest first.
+    /// Its pinned content, the largest first. Content with several names has an entry for each.
     pub items: Vec<PrefixItem>,
 }
 

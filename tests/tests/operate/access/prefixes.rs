@@ -175,3 +175,20 @@ fn the_policy_of_another_team_does_not_count_for_a_removed_name() {
     wait_until("the copy counts only for the first", || used_bytes("team-b") == 0);
     assert_eq!(used_bytes("team-a"), 1 << 20);
 }
+
+#[test]
+fn names_with_equal_content_are_all_listed_and_count_once() {
+    let cluster = Cluster::start(1);
+    let (node, file) = (&cluster.nodes[0], cluster.path("model"));
+    random_file(&file, 1, 1 << 20);
+    for name in ["team/a", "team/b"] {
+        node.ok(&["put", text(&file), "--name", name]);
+    }
+    let (quota, local) = (node.json(&["du", "--cluster", "team"]), node.json(&["du", "team"]));
+    for list in [&quota["items"], &local["items"], &local["names"]] {
+        let names = list.as_array().expect("a list").iter().filter_map(|item| item["name"].as_str());
+        assert_eq!(Vec::from_iter(names), ["team/a", "team/b"], "{list}");
+    }
+    assert_eq!(quota["used_bytes"], 1 << 20);
+    assert_eq!(local["reasons"]["pinned"], local["names"][0]["shared_bytes"]);
+}

@@ -1,7 +1,7 @@
 //! The limits of prefixes, and the pins that belong to a prefix on each member.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::stream::BoxStream;
@@ -24,6 +24,29 @@ use crate::table::ReplicatedTable;
 use crate::velod::VelodError;
 
 const CONCURRENT_QUERIES: usize = 16;
+
+/// The newest version of a name that has some content.
+struct Version {
+    number: u64,
+    is_current: bool,
+}
+
+/// Returns the versions under which pinned content is listed: all that are current or have a pin. If there are none, it
+/// gets one entry, with an earlier version if it has one.
+fn listed_versions(
+    versions: BTreeMap<String, Version>,
+    has_pin: impl Fn(&str) -> bool,
+) -> Vec<Option<(String, u64)>> {
+    let (mut listed, mut earlier) = (Vec::new(), None);
+    for (name, Version { number, is_current }) in versions {
+        if is_current || has_pin(&name) {
+            listed.push(Some((name, number)));
+        } else {
+            earlier = Some((name, number));
+        }
+    }
+    if listed.is_empty() { vec![earlier] } else { listed }
+}
 
 /// The prefixes of names.
 pub struct Prefixes {
@@ -83,10 +106,13 @@ impl Prefixes {
     pub(super) async fn pinned_here(&self, prefix: &Scope) -> Result<Pinned, VelodError> {
         let history = &self.retention.history;
         let covers = |name: &str| prefix.covers(name) && !is_internal(name);
-        let mut versions = HashMap::new();
+        let mut versions = HashMap::<ObjectId, BTreeMap<String, Version>>::new();
         for name in history.names().iter().filter(|name| covers(name.as_str())) {
-            let values = history.local(name).into_iter().rev();
-            versions.extend(values.filter_map(|value| Some((value.id?, (name.to_string(), value.version)))));
+            for (age, value) in history.local(name).iter().enumerate() {
+                let Some(id) = value.id else { continue };
+                let version = Version { number: value.version, is_current: age == 0 };
+                versions.entry(id).or_default().entry(name.to_string()).or_insert(version);
+            }
         }
         let writers: HashSet<String> = self
             .tokens
@@ -115,11 +141,10 @@ impl Prefixes {
             };
             if root.owners().any(is_charged) {
                 let own = self.retention.locator.local_files(root.id).await?;
-                roots.push(PinnedRoot {
-                    id: root.id,
-                    version: versions.remove(&root.id),
-                    bytes: own.iter().map(|file| file.size_bytes).fold(0, u64::saturating_add),
-                });
+                let bytes = own.iter().map(|file| file.size_bytes).fold(0, u64::saturating_add);
+                let has_pin = |name: &str| root.owners().any(|owner| owner.name() == Some(name));
+                let listed = listed_versions(versions.remove(&root.id).unwrap_or_default(), has_pin);
+                roots.extend(listed.into_iter().map(|version| PinnedRoot { id: root.id, version, bytes }));
                 files.extend(own.iter().map(|file| (FileKey::from(file.blob), file.size_bytes)));
             }
         }

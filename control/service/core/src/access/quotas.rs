@@ -108,6 +108,31 @@ impl Account {
     }
 }
 
+/// The reports of all members about one id.
+#[derive(Default)]
+struct Content {
+    bytes: u64,
+    /// The newest version of each of its names.
+    versions: BTreeMap<String, u64>,
+}
+
+impl Content {
+    fn add(&mut self, root: PinnedRoot) {
+        self.bytes = self.bytes.max(root.bytes);
+        if let Some((name, version)) = root.version {
+            let known = self.versions.entry(name).or_default();
+            *known = version.max(*known);
+        }
+    }
+
+    /// Returns an entry for each name, or else one without a name.
+    fn into_roots(self, id: ObjectId) -> impl Iterator<Item = PinnedRoot> {
+        let Self { bytes, versions } = self;
+        let unnamed = versions.is_empty().then_some(None);
+        versions.into_iter().map(Some).chain(unnamed).map(move |version| PinnedRoot { id, version, bytes })
+    }
+}
+
 /// The usage of the prefixes that have quotas.
 pub struct Quotas {
     prefixes: Arc<Prefixes>,
@@ -218,15 +243,13 @@ impl Quotas {
         if let Some(objects) = self.objects.get().and_then(Weak::upgrade) {
             new.add(keyed(&objects.below(prefix)));
         }
-        let mut roots = BTreeMap::<ObjectId, PinnedRoot>::new();
+        let mut roots = BTreeMap::<ObjectId, Content>::new();
         let mut other_bytes = 0;
         let mut merge = |pinned: Pinned| {
             new.add(pinned.files);
             other_bytes = pinned.other_bytes.max(other_bytes);
             for root in pinned.roots {
-                let known = roots.entry(root.id).or_insert_with(|| root.clone());
-                known.bytes = known.bytes.max(root.bytes);
-                known.version = known.version.take().max(root.version);
+                roots.entry(root.id).or_default().add(root);
             }
         };
         merge(self.prefixes.pinned_here(prefix).await?);
@@ -246,6 +269,6 @@ impl Quotas {
             Instant::now() + (started.elapsed() * SURVEY_AGE_FACTOR).clamp(SURVEY_AGES[0], SURVEY_AGES[1]),
         ));
         *account = new;
-        Ok(roots.into_values().collect())
+        Ok(roots.into_iter().flat_map(|(id, content)| content.into_roots(id)).collect())
     }
 }

@@ -86,7 +86,7 @@ pub(super) enum Standing {
 #[derive(Debug)]
 pub(super) struct Label {
     pub(super) name: RefName,
-    version: u64,
+    pub(super) version: u64,
     pub(super) standing: Standing,
 }
 
@@ -103,6 +103,8 @@ pub(super) struct Item {
     pub(super) reason: Reason,
     /// The version with the closest standing.
     pub(super) label: Option<Label>,
+    /// The other names that keep it, after [`Inventory::add_aliases`].
+    pub(super) aliases: Vec<Label>,
     /// The URL from which it was imported, or the repository that needs it.
     source: Option<String>,
     pinned_ms: Option<u64>,
@@ -212,6 +214,7 @@ impl Inventory {
                 id,
                 reason,
                 label,
+                aliases: Vec::new(),
                 source: urls.remove(&id),
                 pinned_ms,
                 claims,
@@ -238,6 +241,22 @@ impl Inventory {
         for item in self.items.iter_mut().filter(|item| item.source.is_none()) {
             item.source = owners.get(&item.id.blob).cloned();
         }
+    }
+
+    /// Finds the further names of each item: those that refer to it, retain it, or have pinned it.
+    pub(super) fn add_aliases(&mut self, history: &History) {
+        let named = self.items.iter().enumerate().filter(|(_, item)| item.label.is_some());
+        let positions: HashMap<ObjectId, usize> = named.map(|(position, item)| (item.id, position)).collect();
+        let add = |id: ObjectId, label: Label| {
+            let item = &mut self.items[positions[&id]];
+            let keeps = matches!(label.standing, Standing::Current | Standing::Retained)
+                || item.claims.iter().any(|claim| claim.owner.name() == Some(label.name.as_str()));
+            let is_new = item.label.iter().chain(item.aliases.last()).all(|known| known.name != label.name);
+            if keeps && is_new && label.standing != Standing::Internal {
+                item.aliases.push(label);
+            }
+        };
+        visit_versions(history, |id| positions.contains_key(id), add);
     }
 
     pub(super) async fn add_use_times(&mut self, velod: &Velod) -> Result<(), VelodError> {
@@ -384,6 +403,20 @@ pub(super) async fn tree_parts(velod: &Velod, table: BlobId) -> Option<Vec<BlobI
 /// Returns the closest version of each selected id.
 pub(super) fn labels(history: &History, is_selected: impl Fn(&ObjectId) -> bool) -> HashMap<ObjectId, Label> {
     let mut labels = HashMap::<ObjectId, Label>::new();
+    visit_versions(history, is_selected, |id, label| {
+        if labels.get(&id).is_none_or(|known| label.standing < known.standing) {
+            labels.insert(id, label);
+        }
+    });
+    labels
+}
+
+/// Visits the versions that have a selected id: name by name, and the newest first.
+fn visit_versions(
+    history: &History,
+    is_selected: impl Fn(&ObjectId) -> bool,
+    mut visit: impl FnMut(ObjectId, Label),
+) {
     for name in
         history.names().iter().filter(|name| !name.as_str().starts_with(DELTAS) || is_package(name.as_str()))
     {
@@ -402,12 +435,9 @@ pub(super) fn labels(history: &History, is_selected: impl Fn(&ObjectId) -> bool)
                 }
                 Some(_) => Standing::Old,
             };
-            if labels.get(&id).is_none_or(|label| standing < label.standing) {
-                labels.insert(id, Label { name: name.clone(), version, standing });
-            }
+            visit(id, Label { name: name.clone(), version, standing });
         }
     }
-    labels
 }
 
 /// Returns the URL from which each selected id was imported.

@@ -168,6 +168,7 @@ impl Retention {
     ) -> Result<DiskUsage, VelodError> {
         let (mut inventory, paths) = (self.collector.inventory().await?, self.paths.clone());
         inventory.add_owners(owners);
+        inventory.add_aliases(&self.history);
         inventory.add_use_times(&self.history.velod).await?;
         Ok(joined(velo_runtime::spawn_blocking(move || usage::summarise(&inventory, &paths, with_items)))
             .await)

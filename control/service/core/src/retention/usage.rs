@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-use velo_api::{DiskUsage, NameUsage};
+use velo_api::{DiskUsage, NameUsage, StoredItem};
 use velo_config::Paths;
 use velo_object::BlobId;
 use velo_peers::retention::Reason;
@@ -31,17 +31,35 @@ pub(super) fn summarise(inventory: &Inventory, paths: &Paths, with_items: bool) 
         other_bytes: disk_bytes(folders),
         incoming_bytes: 0,
         names: by_name(inventory),
-        items: if with_items { inventory.views(|_| true) } else { Vec::new() },
+        items: if with_items { items(inventory) } else { Vec::new() },
     }
+}
+
+/// Lists each item under each of its names, the largest first.
+fn items(inventory: &Inventory) -> Vec<StoredItem> {
+    let mut views = inventory.views(|_| true);
+    for item in inventory.items.iter().filter(|item| !item.aliases.is_empty() && !item.files.is_empty()) {
+        let view = inventory.view(item, |_| true);
+        views.extend(item.aliases.iter().map(|alias| StoredItem {
+            name: Some(alias.name.to_string()),
+            version: Some(alias.version),
+            ..view.clone()
+        }));
+    }
+    views.sort_by_key(|view| std::cmp::Reverse(view.bytes));
+    views
 }
 
 fn by_name(inventory: &Inventory) -> Vec<NameUsage> {
     let mut groups = BTreeMap::<Option<&str>, Group<'_>>::new();
     for item in &inventory.items {
-        let group = groups.entry(item.title()).or_default();
-        group.items += 1;
-        group.used_ms = group.used_ms.max(inventory.used_ms(item));
-        group.files.extend(&item.files);
+        let used_ms = inventory.used_ms(item);
+        for title in item.aliases.iter().map(|alias| Some(alias.name.as_str())).chain([item.title()]) {
+            let group = groups.entry(title).or_default();
+            group.items += 1;
+            group.used_ms = group.used_ms.max(used_ms);
+            group.files.extend(&item.files);
+        }
     }
     for (blob, file) in inventory.loose_files() {
         let group = groups.entry(None).or_default();
