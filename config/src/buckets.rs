@@ -145,6 +145,17 @@ mod tests {
     }
 
     #[test]
+    fn the_default_file_names_every_option() {
+        let (_, rest) = crate::DEFAULT_FILE.split_once("for single buckets").expect("the comment");
+        let (comment, _) = rest.split_once("\nbuckets = ").expect("the key");
+        for scheme in ["s3", "gs", "az"] {
+            for option in known_options(scheme).expect("a scheme").split(", ") {
+                assert!(comment.contains(option), "{option}");
+            }
+        }
+    }
+
+    #[test]
     fn a_fault_quotes_no_value() {
         for entry in [
             "s3://a?key=hidden",

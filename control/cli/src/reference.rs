@@ -158,3 +158,16 @@ fn metrics() -> Vec<String> {
     let table = format!("| metric | type | meaning |\n|---|---|---|\n{}", rows.collect::<String>());
     vec![paragraph(introduction, ""), table.trim_end().to_owned()]
 }
+
+#[cfg(test)]
+mod tests {
+    /// `docs/operation/upgrades.md` has the differences between releases.
+    #[test]
+    fn the_references_name_no_earlier_release() {
+        for (name, text) in super::pages() {
+            for phrase in ["0.14.0", "0.15.0", "0.16.0", "Since 0.", "before 0.", "earlier release"] {
+                assert!(!text.contains(phrase), "{name}: {phrase}");
+            }
+        }
+    }
+}

@@ -56,7 +56,7 @@ pub struct TiersView {
     pub id: String,
     /// L1 to L4.
     pub tiers: Vec<TierView>,
-    /// The names of the nodes that were found to have a copy that counts. Releases before 0.17.0 omit it.
+    /// The names of the nodes that were found to have a copy that counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub counted: Option<Vec<String>>,
     /// Whether copies count on short-lived nodes, because no permanent node takes any.

@@ -26,7 +26,7 @@ pub struct ImportRequest {
     /// A bearer token for the hub or the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The caller's own keys, instead of those of the nodes. Since 0.17.0.
+    /// The caller's own keys, instead of those of the nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<crate::SourceKeys>,
     /// Files to import from a directory. Defaults to all.
@@ -66,7 +66,7 @@ pub struct ImportView {
     /// Messages for the user about the import.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The large files, while an import with `?placed=true` waits for their placement. Since 0.16.0.
+    /// The large files, while an import with `?placed=true` waits for their placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<Vec<PlannedFile>>,
     /// A warning, if the bucket is down and the files are those of an earlier listing.
@@ -142,7 +142,7 @@ pub struct ListedFile {
     pub path: String,
     /// Its size.
     pub size_bytes: u64,
-    /// Equal in two listings if the file has not changed. Since 0.16.0.
+    /// Equal in two listings if the file has not changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
 }
@@ -157,7 +157,7 @@ pub struct PartRequest {
     pub offset: u64,
 }
 
-/// A verified part of a file, which is a complete blob on this node. Since 0.16.0 it is the whole file.
+/// A verified part of a file, which is a complete blob on this node. It covers the whole file.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PartView {
     /// The blob.

@@ -69,7 +69,7 @@ pub enum PurgeState {
     Erased,
     /// The node does not respond.
     Unreachable,
-    /// The node runs an earlier release, which cannot erase or find all of the content.
+    /// The node needs an upgrade to erase or find all of the content.
     Unsupported,
 }
 

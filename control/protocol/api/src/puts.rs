@@ -27,7 +27,7 @@ pub struct PutView {
     pub lacks_entries: Vec<u32>,
     /// The bytes that have arrived of unfinished uploads, by blob id.
     pub received: BTreeMap<String, u64>,
-    /// Whether an upload can have `omitted` bytes. Since 0.17.0.
+    /// Whether an upload can have `omitted` bytes.
     #[serde(default)]
     pub takes_omissions: bool,
 }

@@ -30,7 +30,7 @@ pub struct ReplicationView {
     /// The caller's own share of the policy, if one id was requested. The largest share applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own: Option<ReplicationPut>,
-    /// The copies that count. Releases before 0.17.0 omit it until they have checked.
+    /// The copies that count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub present: Option<u16>,
     /// Copies in progress.

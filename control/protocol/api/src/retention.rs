@@ -22,7 +22,7 @@ pub struct StoredItem {
     /// The time of its last pin by a user, or else of its first pin, if that is known.
     pub pinned_ms: Option<u64>,
     /// The owners of its pins: `version:NAME`, `put`, `put:TOKEN`, `pin`, `repository:NAME`, `watch:NAME`, `job`,
-    /// `policy`, `upload`, or `unknown` for a pin of 0.16.0 or earlier.
+    /// `policy`, `upload`, or `unknown` if none was recorded.
     #[serde(default)]
     pub owners: Vec<String>,
     /// The last time at which one of its files was stored or read, if that is known.
@@ -60,12 +60,12 @@ pub struct DiskUsage {
     /// The bytes of unfinished uploads.
     #[serde(default)]
     pub incoming_bytes: u64,
-    /// The bytes with a pin of 0.16.0 or earlier, which no rule releases.
+    /// The bytes with a pin whose owner is `unknown`. No rule releases them.
     #[serde(default)]
     pub unknown_owner_bytes: u64,
     /// The names, the largest first.
     pub names: Vec<NameUsage>,
-    /// The items, if they were requested.
+    /// The items, if they were requested. Content with several names has an entry for each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub items: Vec<StoredItem>,
 }

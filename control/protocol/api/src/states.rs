@@ -77,7 +77,7 @@ pub enum OverviewState {
     Down,
     /// It did not respond to the query.
     Unreachable,
-    /// Its release has no overview.
+    /// It does not support the overview.
     Unsupported,
     /// A state that only a later release has.
     #[default]
@@ -101,7 +101,7 @@ pub enum RolloutState {
     Absent,
     /// It did not respond.
     Unreachable,
-    /// Its release has no rollouts.
+    /// It does not support rollouts.
     Unsupported,
     /// A state that only a later release has.
     #[serde(other)]

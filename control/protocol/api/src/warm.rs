@@ -21,10 +21,10 @@ pub struct WarmRequest {
     /// A bearer token for the hub or the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The caller's own keys, instead of those of the nodes. Since 0.17.0.
+    /// The caller's own keys, instead of those of the nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<crate::SourceKeys>,
-    /// The files to fetch from a URL. Defaults to all. Since 0.17.0.
+    /// The files to fetch from a URL. Defaults to all.
     #[serde(default, skip_serializing_if = "crate::PathFilter::is_empty")]
     pub filter: crate::PathFilter,
 }

@@ -37,7 +37,7 @@ routes! {
 
     /// Changes the limits of a prefix. Everything but making it immutable needs the right on all names.
     ///
-    /// Errors: `conflict` if a member runs a release without limits.
+    /// Errors: `conflict` if a member does not support limits.
     SetPrefix: PUT "/v1/prefixes/{*prefix}", On(Administer), Changes,
         path(prefix: String), json(PrefixPut) -> Json<PrefixView>;
 
