@@ -127,6 +127,38 @@ fn a_large_file_arrives_on_another_disk_while_that_of_the_node_is_full() {
 }
 
 #[test]
+fn a_frozen_destination_does_not_block_its_url() {
+    for is_killed in [true, false] {
+        let (bucket, settings) = Bucket::start(4, 64 << 20);
+        bucket.held_from.store(48 * MIB, SeqCst);
+        let cluster = Cluster::start_with(1, &settings);
+        let volume = match Disk::ext4(&cluster.path("volume"), 512 * MIB) {
+            Ok(volume) => volume,
+            Err(error) => return skip(&format!("a test of disks needs root and loop devices: {error}")),
+        };
+        let (node, stuck, healthy) =
+            (&cluster.nodes[0], volume.dir().join("weights"), cluster.path("weights"));
+        let mut first = node.command(&["get", URL, text(&stuck)]).spawn().unwrap();
+        wait_until("pieces are written", || {
+            node.metric("velo_control_origin_needed_bytes_total") >= 32 * MIB
+        });
+        volume.freeze(true);
+        bucket.held_from.store(u64::MAX, SeqCst);
+        wait_until("the download stalls", || node.log().contains("waits for the volume"));
+        if is_killed {
+            first.kill().unwrap();
+        }
+        let mut second = node.command(&["get", URL, text(&healthy)]).spawn().unwrap();
+        wait_until("the second download ends", || second.try_wait().unwrap().is_some());
+        assert!(second.wait().unwrap().success());
+        assert!(fs::read(&healthy).unwrap() == bucket.versions[0].content);
+        volume.freeze(false);
+        assert_eq!(first.wait().unwrap().success(), !is_killed);
+        assert!(is_killed || fs::read(&stuck).unwrap() == bucket.versions[0].content);
+    }
+}
+
+#[test]
 fn only_the_files_that_differ_at_the_destination_are_downloaded() {
     let Some(s3) = s3() else { return };
     let cluster = Cluster::start_with(1, &s3_endpoint(&s3, "any_signature = true"));

@@ -1,7 +1,8 @@
 //! The state of one file that this node is getting, which its callers share.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -15,10 +16,30 @@ use velo_peers::readers::{Key, RANGE_BYTES};
 use super::mapping::{Mapped, Mappings};
 use super::url_secrets::move_secrets_to_token;
 use super::wants::Wants;
+use super::writes::Writes;
 use super::{ImportError, version};
 
 /// Size up to which a mirror reads a file with one request, because registries limit their number.
 pub(crate) const MIRROR_REQUEST_BYTES: u64 = 64 << 20;
+
+/// One of the independent downloads that a file can have on this node. See `stalls.rs`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Lane {
+    /// See [`Access::source_key`].
+    pub(super) source: Key,
+    pub(super) number: u8,
+}
+
+impl Lane {
+    const COUNT: u8 = 8;
+
+    pub(super) fn all(source: Key) -> impl DoubleEndedIterator<Item = Self> {
+        (0..Self::COUNT).map(move |number| Self { source, number })
+    }
+}
+
+/// The lanes for which the caller of one import has offered files, by their sources.
+pub(super) type Offer = HashMap<Key, Lane>;
 
 /// A file, and one caller's means to read it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,9 +67,12 @@ impl Access {
     }
 
     /// Returns the key of the draft. A revocation changes it, so that no piece of the revoked node is used.
-    pub(super) fn draft_key(&self, mappings: &Mappings) -> BlobId {
+    pub(super) fn draft_key(&self, mappings: &Mappings, lane: Lane) -> BlobId {
         let size_bytes = self.file.size_bytes.unwrap_or(0).to_le_bytes();
-        BlobId::from_bytes(mappings.recipe_key(&[&b"draft"[..], &self.source_key(), &size_bytes].concat()))
+        let mut recipe = [&b"draft"[..], &lane.source, &size_bytes].concat();
+        // All releases share the key of lane 0.
+        recipe.extend((lane.number > 0).then_some(lane.number));
+        BlobId::from_bytes(mappings.recipe_key(&recipe))
     }
 
     /// Returns the digest that the server has for the file. `remote` asks a bucket for its checksum.
@@ -76,6 +100,10 @@ impl Access {
 
 pub(super) struct Download {
     pub(super) access: Access,
+    pub(super) lane: Lane,
+    /// The first offer of a file for its lane.
+    pub(super) offer: OnceLock<Weak<Offer>>,
+    pub(super) writes: Writes,
     pub(super) wants: Mutex<Wants>,
     pub(super) wants_changed: Notify,
     pub(super) caller_left: Notify,
@@ -97,9 +125,12 @@ pub(super) struct Download {
 }
 
 impl Download {
-    pub(super) fn new(access: Access) -> Self {
+    pub(super) fn new(access: Access, lane: Lane) -> Self {
         Self {
             access,
+            lane,
+            offer: OnceLock::new(),
+            writes: Writes::default(),
             wants: Mutex::new(Wants::new()),
             caller_left: Notify::new(),
             wants_changed: Notify::new(),
@@ -113,6 +144,15 @@ impl Download {
             refusal: Mutex::default(),
             result: watch::Sender::new(None),
         }
+    }
+
+    pub(super) fn draft_key(&self, mappings: &Mappings) -> BlobId {
+        self.access.draft_key(mappings, self.lane)
+    }
+
+    /// Returns the number of pieces in the open draft.
+    pub(super) fn written_pieces(&self) -> u64 {
+        self.arrivals.draft().map_or(0, |draft| draft.count())
     }
 
     /// Returns the progress in bytes.

@@ -2,22 +2,23 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_core::velod::VelodError;
-use velo_object::Failure;
+use velo_object::{Failure, FailureCode, PIECE_BYTES};
 use velo_origin_client::{current_delay, redact_url, server};
 use velo_peers::payloads::FetchStatus;
 use velo_peers::readers::Key;
 use velo_socket::ErrorCode;
 
 use super::context::Context;
-use super::download::{Access, Download};
+use super::download::{Access, Download, Lane, Offer};
 use super::mapping::Mapped;
+use super::stalls::Stalls;
 use super::wants::ALL_PIECES;
 use super::{ImportError, catch_panic, strategy};
 
@@ -48,14 +49,20 @@ pub(super) enum Caller {
 /// The running downloads.
 pub(super) struct Downloads {
     pub(super) context: Arc<Context>,
-    files: Mutex<HashMap<Key, Arc<Download>>>,
+    pub(super) stalls: Arc<Stalls>,
+    files: Mutex<HashMap<Lane, Arc<Download>>>,
     /// The files that have not matched their digests, and when.
     mismatches: Mutex<HashMap<Key, Instant>>,
 }
 
 impl Downloads {
     pub(super) fn new(context: Arc<Context>) -> Arc<Self> {
-        Arc::new(Self { context, files: Mutex::default(), mismatches: Mutex::default() })
+        Arc::new(Self {
+            context,
+            stalls: Arc::default(),
+            files: Mutex::default(),
+            mismatches: Mutex::default(),
+        })
     }
 
     pub(super) fn record_mismatch(&self, access: &Access) {
@@ -70,14 +77,41 @@ impl Downloads {
     }
 
     pub(super) fn find(&self, source_key: &Key) -> Option<Arc<Download>> {
-        self.files.lock().get(source_key).cloned()
+        let files = self.files.lock();
+        Lane::all(*source_key).rev().find_map(|lane| files.get(&lane).cloned())
+    }
+
+    /// Returns the lane for a new caller. It avoids stalled volumes, and prefers a running download.
+    pub(super) fn choose_lane(&self, access: &Access) -> Lane {
+        let source = access.source_key();
+        let usable = || Lane::all(source).filter(|lane| !self.stalls.blocks(*lane, None));
+        usable()
+            .rfind(|lane| self.files.lock().contains_key(lane))
+            .or_else(|| usable().find(|lane| !self.stalls.would_block(*lane)))
+            .unwrap_or(Lane { source, number: 0 })
     }
 
     /// Requests pieces of a file, and starts its download if necessary.
     pub(super) fn want(self: &Arc<Self>, access: Access, pieces: Range<u64>, caller: Caller) -> Want {
+        self.want_in(self.choose_lane(&access), access, pieces, caller)
+    }
+
+    /// Requests a whole file for an import. If its caller has offered a file, that decides the lane.
+    pub(super) fn want_all(self: &Arc<Self>, access: Access, caller: Caller, offer: &Arc<Offer>) -> Want {
+        let offered = offer.get(&access.source_key()).copied();
+        let lane = offered.unwrap_or_else(|| self.choose_lane(&access));
+        let mut want = self.want_in(lane, access, ALL_PIECES, caller);
+        want.offer = offered.map(|_| Arc::downgrade(offer));
+        want
+    }
+
+    fn want_in(self: &Arc<Self>, lane: Lane, access: Access, pieces: Range<u64>, caller: Caller) -> Want {
         let mut files = self.files.lock();
-        let download = files.entry(access.source_key()).or_insert_with(|| {
-            let download = Arc::new(Download::new(access.clone()));
+        let download = files.entry(lane).or_insert_with(|| {
+            let download = Arc::new(Download::new(access.clone(), lane));
+            if access.file.size_bytes > Some(PIECE_BYTES) {
+                velo_runtime::spawn(Arc::clone(&self.stalls).watch(Arc::clone(&download)));
+            }
             velo_runtime::spawn(Arc::clone(self).run(Arc::clone(&download)));
             download
         });
@@ -95,12 +129,15 @@ impl Downloads {
             caller,
             number,
             reopenings: 0,
+            offer: None,
+            passed: None,
+            may_pass: true,
         }
     }
 
     /// Forgets a download if `condition` holds. No caller can join it meanwhile.
     fn remove_if(&self, download: &Arc<Download>, condition: impl FnOnce() -> bool) -> bool {
-        let (mut files, key) = (self.files.lock(), download.access.source_key());
+        let (mut files, key) = (self.files.lock(), download.lane);
         let is_removed = condition();
         if is_removed && files.get(&key).is_some_and(|current| Arc::ptr_eq(current, download)) {
             files.remove(&key);
@@ -114,6 +151,10 @@ impl Downloads {
         drop(self.files.lock());
         let abandoned = async {
             let is_abandoned = || {
+                // velod keeps the lane until it has opened the draft, and only this download learns when that is.
+                if download.writes.is_stalled() && download.arrivals.draft().is_none() {
+                    return false;
+                }
                 let (wants, is_satisfied) =
                     (download.wants.lock(), download.is_satisfied.load(Ordering::Relaxed));
                 // An idle draft must not keep the reader of another file waiting.
@@ -201,21 +242,42 @@ pub(super) struct Want {
     caller: Caller,
     number: u64,
     reopenings: u32,
+    /// Set if the caller has offered a file.
+    offer: Option<Weak<Offer>>,
+    /// The stalled lane that the caller has left.
+    passed: Option<Lane>,
+    may_pass: bool,
 }
 
 impl Want {
     /// Waits until a member has the complete file. It is safe to cancel.
     pub(super) async fn result(&mut self) -> Result<Mapped, ImportError> {
         loop {
+            let mut stalls = self.downloads.stalls.subscribe();
+            self.pass_if_blocked();
             let mut receiver = self.download.result.subscribe();
-            let result = receiver.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
+            let ended =
+                async { receiver.wait_for(Option::is_some).await.ok().and_then(|result| result.clone()) };
+            let result = tokio::select! {
+                biased;
+                result = ended => result,
+                _ = stalls.changed() => continue,
+            };
             let result = result.unwrap_or_else(|| Err(ImportError::Cancelled(self.access.file.url.clone())));
+            // A file that does not fit the store can still arrive through the stalled volume.
+            if result.as_ref().is_err_and(|error| error.failure_code() == FailureCode::Full)
+                && let Some(lane) = self.passed.take()
+            {
+                self.may_pass = false;
+                self.move_to(lane);
+                continue;
+            }
             match &result {
                 // The failure of another caller's link or token says nothing about this one's.
                 Err(_) if self.download.access != self.access => {}
                 Err(error)
                     if has_lost_draft(error)
-                        && self.caller != Caller::Sink
+                        && (self.caller != Caller::Sink || self.passed.is_some())
                         && self.reopenings < MAX_REOPENINGS =>
                 {
                     self.reopenings += 1;
@@ -229,9 +291,27 @@ impl Want {
     /// Leaves a download that has ended, and starts or joins another.
     pub(super) fn restart(&mut self) {
         self.downloads.remove_if(&self.download, || true);
-        let reopenings = self.reopenings;
-        *self = self.downloads.want(self.access.clone(), self.pieces.clone(), self.caller);
-        self.reopenings = reopenings;
+        self.move_to(self.download.lane);
+    }
+
+    /// Changes the lane if this one waits for the volume of another caller.
+    fn pass_if_blocked(&mut self) {
+        let current = self.download.lane;
+        let is_running = self.download.result.borrow().is_none();
+        if self.may_pass && is_running && self.downloads.stalls.blocks(current, self.offer.as_ref()) {
+            let lane = self.downloads.choose_lane(&self.access);
+            if !self.downloads.stalls.blocks(lane, None) {
+                self.passed = Some(current);
+                self.move_to(lane);
+            }
+        }
+    }
+
+    fn move_to(&mut self, lane: Lane) {
+        let mut other = self.downloads.want_in(lane, self.access.clone(), self.pieces.clone(), self.caller);
+        // Dropping `other` then leaves the previous download.
+        std::mem::swap(&mut self.download, &mut other.download);
+        std::mem::swap(&mut self.number, &mut other.number);
     }
 
     /// Leaves the pieces wanted for a while, for a reader that will return.
@@ -246,7 +326,13 @@ impl Want {
                 result = self.result() => return result,
                 () = velo_runtime::tick(PROGRESS_INTERVAL) => {}
             }
-            done_bytes.fetch_max(self.download.progress_bytes(), Ordering::Relaxed);
+            let bytes = self.download.progress_bytes();
+            if self.download.writes.is_stalled() && self.download.arrivals.draft().is_some() {
+                // The bytes that wait in buffers are not done.
+                done_bytes.store(bytes.min(self.download.written_pieces() * PIECE_BYTES), Ordering::Relaxed);
+            } else {
+                done_bytes.fetch_max(bytes, Ordering::Relaxed);
+            }
         }
     }
 }

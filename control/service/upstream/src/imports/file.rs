@@ -13,14 +13,13 @@ use velo_peers::payloads::SourceFile;
 use velo_peers::readers::Key;
 
 use super::context::Context;
-use super::download::Access;
+use super::download::{Access, Offer};
 use super::downloads::{Caller, Downloads};
 use super::egress::Egress;
 use super::list::Listing;
 use super::placement::{self, Placement};
 use super::pull::Puller;
 use super::state::{Import, Mode};
-use super::wants::ALL_PIECES;
 use super::{ImportError, version};
 
 /// Maximum number of downloads of a file whose holders disappear before it reaches this node.
@@ -65,6 +64,7 @@ pub(crate) struct FileFetch<'a> {
     pub(super) token: Option<&'a str>,
     pub(super) import: &'a Import,
     placement: Placement,
+    offer: Arc<Offer>,
     has_seen_change: AtomicBool,
 }
 
@@ -75,6 +75,7 @@ impl<'a> FileFetch<'a> {
             token,
             import,
             placement: Placement::default(),
+            offer: Arc::default(),
             has_seen_change: AtomicBool::new(false),
         }
     }
@@ -93,9 +94,13 @@ impl<'a> FileFetch<'a> {
     /// Waits for the caller's decisions about these files, if it makes any.
     pub(super) async fn place(&mut self, files: &[(String, SourceFile)], mode: Mode) {
         if mode == Mode::Placed {
-            let plan = placement::plan(&self.files.context, files, self.token).await;
+            let plan = placement::plan(&self.files.downloads, files, self.token).await;
             if !plan.is_empty() {
-                self.placement = self.import.await_placement(plan).await;
+                let planned = plan.iter().map(|(file, _)| file.clone()).collect();
+                self.placement = self.import.await_placement(planned).await;
+                let offered = plan.iter().filter(|(file, _)| self.placement.sinks.contains(&file.path));
+                self.offer = Arc::new(offered.map(|(_, lane)| (lane.source, *lane)).collect());
+                self.files.downloads.stalls.add_offer(&self.offer);
             }
         }
     }
@@ -208,7 +213,7 @@ impl<'a> FileFetch<'a> {
         done_bytes: &AtomicU64,
     ) -> Result<SizedBlob, ImportError> {
         for _ in 0..MAX_ATTEMPTS {
-            let want = self.files.downloads.want(Access::new(file, self.token), ALL_PIECES, caller);
+            let want = self.files.downloads.want_all(Access::new(file, self.token), caller, &self.offer);
             let (mapping, _) = want.follow(done_bytes).await?;
             let is_left_to_caller = self.placement.is_direct && mapping.size_bytes > PIECE_BYTES;
             if is_left_to_caller || self.files.puller.pull(&mapping, done_bytes).await? {

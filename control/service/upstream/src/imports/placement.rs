@@ -6,8 +6,8 @@ use velo_api::{FilePlacement, PlannedFile};
 use velo_object::{BlobId, ObjectId, PACKED_FILE_BYTES};
 use velo_peers::payloads::{SourceFile, Version};
 
-use super::context::Context;
-use super::download::Access;
+use super::download::{Access, Lane};
+use super::downloads::Downloads;
 
 /// The decisions of a caller, by the paths of the files.
 #[derive(Debug, Clone, Default)]
@@ -32,24 +32,29 @@ impl TryFrom<FilePlacement> for Placement {
     }
 }
 
-/// Describes the files that do not go into packs.
+/// Describes the files that do not go into packs, and chooses their lanes.
 pub(super) async fn plan(
-    context: &Context,
+    downloads: &Downloads,
     files: &[(String, SourceFile)],
     token: Option<&str>,
-) -> Vec<PlannedFile> {
+) -> Vec<(PlannedFile, Lane)> {
+    let context = &downloads.context;
     let large = files.iter().filter(|(_, file)| file.size_bytes > Some(PACKED_FILE_BYTES));
     let large: Vec<(&String, Access)> = large.map(|(path, file)| (path, Access::new(file, token))).collect();
     let stored =
         context.mappings.get_unverified(large.iter().map(|(_, access)| access.file.key()).collect()).await;
-    let describe = |((path, access), signed): ((&String, Access), Option<_>)| PlannedFile {
-        path: path.clone(),
-        size_bytes: access.file.size_bytes.unwrap_or(0),
-        draft: access.draft_key(&context.mappings).to_string(),
-        id: signed
-            .and_then(|signed| context.mappings.open(signed, &access.file.key()))
-            .map(|(mapping, _)| mapping.blob.to_string()),
-        digest: digest(&access.file),
+    let describe = |((path, access), signed): ((&String, Access), Option<_>)| {
+        let lane = downloads.choose_lane(&access);
+        let planned = PlannedFile {
+            path: path.clone(),
+            size_bytes: access.file.size_bytes.unwrap_or(0),
+            draft: access.draft_key(&context.mappings, lane).to_string(),
+            id: signed
+                .and_then(|signed| context.mappings.open(signed, &access.file.key()))
+                .map(|(mapping, _)| mapping.blob.to_string()),
+            digest: digest(&access.file),
+        };
+        (planned, lane)
     };
     large.into_iter().zip(stored).map(describe).collect()
 }

@@ -87,8 +87,9 @@ impl PlannedDownload {
 
     /// Returns the key and the draft, if a local process can read it.
     pub(crate) fn draft(&self) -> Option<(BlobId, Arc<Draft>)> {
-        let draft = self.wants.first().filter(|_| self.is_early)?.download.arrivals.draft()?;
-        (!draft.is_sink()).then(|| (self.access.draft_key(&self.downloads.context.mappings), draft))
+        let download = &self.wants.first().filter(|_| self.is_early)?.download;
+        let draft = download.arrivals.draft()?;
+        (!draft.is_sink()).then(|| (download.draft_key(&self.downloads.context.mappings), draft))
     }
 
     /// Waits until the download has ended, or the draft has these pieces.

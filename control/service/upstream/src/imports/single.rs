@@ -48,6 +48,10 @@ pub(super) async fn download(context: &Context, download: &Download) -> Result<M
                     None => ignores_mappings = true,
                 }
             }
+            // The claim belongs to the stalled download that this one passes.
+            Some(Turn::Held { node, .. }) if node == context.cluster.node && download.lane.number > 0 => {
+                break;
+            }
             Some(Turn::Held { node, ticket, read_bytes }) => {
                 awaited.insert(ticket);
                 *download.reader.lock() = Some(node).filter(|node| *node != context.cluster.node);
@@ -74,7 +78,7 @@ async fn read(context: &Context, download: &Download) -> Result<Mapped, ImportEr
     let (started, file) = (Instant::now(), &download.access.file);
     let needs_draft = file.size_bytes.is_none_or(|size| size > PIECE_BYTES);
     let _permit = if needs_draft { context.draft_permits.acquire().await.ok() } else { None };
-    let key = download.access.draft_key(&context.mappings);
+    let key = download.draft_key(&context.mappings);
     let target = InOrder { url: &file.url, key, size_bytes: file.size_bytes };
     let written = write_in_order(&context.velod, &download.arrivals, target, open(context, download)?).await;
     download.count_read_bytes(&context.metrics);
@@ -108,7 +112,7 @@ fn open(context: &Context, download: &Download) -> Result<Chunks, ImportError> {
         Some(part) => Ranges::new(remote, expected, read_bytes).read(part),
         None => remote.read(expected, read_bytes),
     };
-    Ok(digest.verify(chunks, &file.url))
+    Ok(download.writes.writer().track(digest.verify(chunks, &file.url)))
 }
 
 async fn cross_check(

@@ -120,8 +120,10 @@ impl Joint {
         size_bytes: u64,
         remote: Option<Remote>,
     ) -> Result<Self, ImportError> {
-        let key = download.access.draft_key(&context.mappings);
+        let key = download.draft_key(&context.mappings);
+        let _pending = download.writes.begin();
         let draft = Draft::open(&context.velod, key, Some(size_bytes), true).await?;
+        download.writes.record_draft(&draft);
         context.mappings.label(key, &download.access.file);
         download.arrivals.set_draft(Some(Arc::clone(&draft)));
         let mut notes = Notes::new(context, &download.access, key);
@@ -202,8 +204,11 @@ impl Joint {
             .iter()
             .filter(|range| !self.notes.participant.knows(range))
             .count();
-        let capacity = self.runs.as_ref().map_or_else(Capacity::default, |runs| runs.capacity(urgent));
-        let reading = self.runs.iter().flat_map(Runs::running).chain(self.notes.unchecked()).collect();
+        // The other nodes take over the runs and the digest of a node whose volume has stalled.
+        let is_stalled = self.download.writes.is_stalled();
+        let runs = self.runs.as_ref().filter(|_| !is_stalled);
+        let capacity = runs.map_or_else(Capacity::default, |runs| runs.capacity(urgent));
+        let reading = runs.into_iter().flat_map(Runs::running).chain(self.notes.unchecked()).collect();
         let mut report = self.notes.participant.report(&wanted.ordered, reading, capacity);
         if let Some(Progress { have, from_peers, lacks_source }) = progress {
             let source = if self.notes.peers.is_empty() {
@@ -223,7 +228,8 @@ impl Joint {
         }
         let is_all_wanted = wanted.all.gaps(&(0..self.pieces.count())).next().is_none();
         // A node without access cannot ask S3 for the checksum.
-        report.wants_all = self.remote.is_some() && (is_all_wanted || self.complete_since.is_some());
+        report.wants_all =
+            !is_stalled && self.remote.is_some() && (is_all_wanted || self.complete_since.is_some());
         report.end = self.end.take();
         let reader =
             self.context.delegator.reader(&self.download.access.file.url).filter(|_| self.remote.is_none());
@@ -276,6 +282,7 @@ impl Joint {
     }
 
     async fn update(&mut self, wanted: &Wanted) -> Result<Progress, ImportError> {
+        let _pending = self.download.writes.begin();
         let progress = self.draft.update(&wanted.all, self.notes.peers.take_sources()).await?;
         let have = &progress.have;
         let done_bytes = (have.count() * PIECE_BYTES).min(self.pieces.size_bytes());
