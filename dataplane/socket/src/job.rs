@@ -102,6 +102,17 @@ pub struct JobStatus {
     pub tried: Vec<SourceOutcome>,
 }
 
+/// A blob that depends on few holders.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AwaitedBlob {
+    /// Its id.
+    pub blob: BlobId,
+    /// The first ranges of the pieces that are wanted, and not yet requested.
+    pub pieces: Vec<std::ops::Range<u64>>,
+    /// The number of other nodes in this zone that fetch it.
+    pub pullers: u32,
+}
+
 /// The outcome of trying a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceOutcome {

@@ -32,7 +32,7 @@ pub use draft::{DraftRequest, DraftState, DraftUpdate, MAX_DRAFT_VALUES, PieceVa
 pub use dual_stack::dual_stack;
 pub use error::{ClientError, FrameError};
 pub use frame::Connection;
-pub use job::{JobId, JobState, JobStatus, Preparation, Priority, SourceOutcome, Withholding};
+pub use job::{AwaitedBlob, JobId, JobState, JobStatus, Preparation, Priority, SourceOutcome, Withholding};
 pub use message::*;
 pub use moved::TransferCounter;
 pub use owner::{Claim, OwnedRoot, Owner};

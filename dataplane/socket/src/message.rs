@@ -509,6 +509,10 @@ pub enum Request {
     /// From control: marks a blob as the next version of others, so that the memory tier need not write those to a
     /// disk. [`Response::Done`].
     Supersede(BlobId, Vec<BlobId>),
+    /// Lists the blobs for which a server could be faster than their holders. [`Response::Awaited`].
+    Awaited,
+    /// Verifies the piece with this index, and adds it to a blob that a job receives. [`Response::Done`].
+    SupplyPiece(BlobId, u64, #[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// Describes a file that becomes a location of a blob.

@@ -22,6 +22,10 @@ impl Credit {
         self.accounts.entry(zone.to_owned()).or_default();
     }
 
+    pub(crate) fn is_limited(&self, route: &[String]) -> bool {
+        route.iter().any(|zone| self.accounts.contains_key(zone))
+    }
+
     pub(crate) fn allows(&self, route: &[String]) -> bool {
         route.iter().filter_map(|zone| self.accounts.get(zone)).all(|account| account.bytes > 0)
     }

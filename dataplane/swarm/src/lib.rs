@@ -54,6 +54,7 @@
 
 mod action;
 mod announcements;
+mod awaited;
 mod bits;
 mod blob;
 mod blob_table;
@@ -80,6 +81,7 @@ pub use action::{
     Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
 pub use announcements::{ANNOUNCE_INTERVAL_US, Announcements, NewPiece, Pace};
+pub use awaited::Awaited;
 pub use blob::DeviceId;
 pub use neighbours::{Candidate, Gateways, neighbours};
 pub use planner::Planner;

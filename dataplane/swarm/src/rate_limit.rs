@@ -58,6 +58,10 @@ impl RateLimiter {
         }
     }
 
+    pub(crate) fn is_limited(&self, sort_key: u64) -> bool {
+        self.total.is_some() || self.by_priority[priority_index(sort_key)].is_some()
+    }
+
     /// Returns whether a blob with this sort key may be requested now.
     pub(crate) fn allows(&self, sort_key: u64) -> bool {
         self.total

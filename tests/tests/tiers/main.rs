@@ -18,3 +18,4 @@ mod outages;
 mod packages;
 mod refusals;
 mod scripted_bucket;
+mod slow_holders;

@@ -64,6 +64,7 @@ impl UpstreamServices {
     /// Starts the loops of this layer.
     pub fn start_own_loops(&self, loops: &Loops) {
         loops.start("origin_limit", &self.imports.limit_share, |share| share.limit_loop());
+        loops.start("slow_holders", self.imports.slow_holders(), |holders| holders.watch_loop());
     }
 }
 

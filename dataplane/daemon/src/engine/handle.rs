@@ -3,12 +3,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{self, Sender};
 use std::time::{Duration, SystemTime};
 
 use velo_config::Fabric;
 use velo_fabric::ring::Waker;
 use velo_object::{BlobId, NodeId};
-use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Withholding};
+use velo_socket::{AwaitedBlob, Error, ErrorCode, JobId, JobState, JobStatus, Withholding};
+use velo_swarm::Awaited;
 
 use super::clock::Clock;
 use super::inbox::{DraftChange, Inbox, Input};
@@ -16,10 +18,13 @@ use super::job::PullRequest;
 use super::status_board::StatusBoard;
 use crate::metrics::{Metrics, Report};
 use crate::session::SessionEvent;
+use crate::target::Target;
 
 const MAX_ROOTS: usize = 65_536;
 const MAX_SOURCES: usize = 4096;
 const MAX_JOBS: usize = 1024;
+/// An engine that stops may never read a question.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State shared between the engine and its handles.
 #[derive(Debug)]
@@ -224,6 +229,29 @@ impl EngineHandle {
     /// Reports the pieces that the owner of a draft has added, and those that its job may now fetch.
     pub(crate) fn notify_draft(&self, key: BlobId, added: Vec<u64>, expected: Vec<u64>) {
         self.shared.inbox.push(Input::Draft(Box::new(DraftChange { key, added, expected })));
+    }
+
+    /// Reports a piece that a local process has written.
+    pub(crate) fn notify_supplied(&self, target: Arc<Target>, index: u64) {
+        self.shared.inbox.push(Input::Supplied(target, index));
+    }
+
+    /// Returns the destination of a blob that is being received.
+    pub(crate) fn target(&self, blob: BlobId) -> Result<Option<Arc<Target>>, Error> {
+        self.ask(|answer| Input::Target(blob, answer))
+    }
+
+    /// Returns the number of received pieces, and the blobs that depend on few holders.
+    pub(crate) fn awaited(&self) -> Result<(u64, Vec<AwaitedBlob>), Error> {
+        let (present, blobs) = self.ask(Input::Awaited)?;
+        let convert = |Awaited { blob, pieces, pullers }| AwaitedBlob { blob, pieces, pullers };
+        Ok((present, blobs.into_iter().map(convert).collect()))
+    }
+
+    fn ask<T>(&self, question: impl FnOnce(Sender<T>) -> Input) -> Result<T, Error> {
+        let (sender, answer) = mpsc::channel();
+        self.shared.inbox.push(question(sender));
+        answer.recv_timeout(ANSWER_TIMEOUT).map_err(|_| stopping_error())
     }
 
     /// Returns the status of a running or recently ended job.

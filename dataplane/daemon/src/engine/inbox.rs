@@ -1,7 +1,9 @@
 //! The engine's bounded multi-producer queue for requests, session events and task results.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use crossbeam_queue::ArrayQueue;
@@ -9,11 +11,13 @@ use velo_config::Fabric;
 use velo_fabric::ring::Waker;
 use velo_object::{BlobId, NodeId};
 use velo_socket::{JobId, JobState, Withholding};
+use velo_swarm::Awaited;
 
 use super::job::PullRequest;
 use super::store_tasks::StoreResult;
 use super::transport::DeviceResult;
 use crate::session::{PeerMessage, SessionEvent};
+use crate::target::Target;
 
 /// Maximum number of queued inputs. Further senders block.
 const CAPACITY: usize = 1024;
@@ -41,6 +45,12 @@ pub(crate) enum Input {
     Stored(BlobId, u64),
     /// The configured limits have changed. These are the new download rates.
     Limits(velo_swarm::Rates),
+    /// Asks for the number of received pieces, and for the blobs that depend on few holders.
+    Awaited(Sender<(u64, Vec<Awaited>)>),
+    /// Asks for the destination of a blob.
+    Target(BlobId, Sender<Option<Arc<Target>>>),
+    /// A local process has added this piece.
+    Supplied(Arc<Target>, u64),
     Draft(Box<DraftChange>),
     Session(Box<SessionEvent>),
     StoreResult(Box<StoreResult>),

@@ -15,7 +15,7 @@ use super::drafts::{self, OwnedDraft};
 use super::peer::Credentials;
 use super::status::status;
 use super::store_client::{Reply, StoreClient};
-use super::{Context, error, serve, stream};
+use super::{Context, error, serve, stream, supply};
 use crate::engine::PullRequest;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -246,6 +246,12 @@ fn handle(
             let pull =
                 PullRequest { roots, on_demand: true, sources, priority, sizes, ..PullRequest::default() };
             Response::Job(context.engine.pull(pull)?)
+        }
+        Request::Awaited => {
+            context.engine.awaited().map(|(present, blobs)| Response::Awaited(present, blobs))?
+        }
+        Request::SupplyPiece(blob, index, bytes) => {
+            supply::supply_piece(&context.engine, blob, index, &bytes).map(|()| Response::Done)?
         }
         Request::Want(blob, ranges) => {
             context

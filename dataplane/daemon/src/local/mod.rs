@@ -15,6 +15,7 @@ mod serve;
 mod status;
 mod store_client;
 mod stream;
+mod supply;
 mod zones;
 
 use std::collections::HashMap;

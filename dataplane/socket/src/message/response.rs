@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId, ObjectId, PieceSet};
 
+use crate::{
+    AwaitedBlob, DraftState, Error, JobId, JobStatus, Location, OwnedRoot, PieceValues, PutId, Root, Status,
+    StoredFile,
+};
 #[cfg(doc)]
 use crate::{DraftRequest, JobState, PROTOCOL_VERSION, Request};
-use crate::{
-    DraftState, Error, JobId, JobStatus, Location, OwnedRoot, PieceValues, PutId, Root, Status, StoredFile,
-};
 
 /// A response of velod.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -115,6 +116,8 @@ pub enum Response {
         /// Whether to use it always, and not only while the page cache is too slow.
         is_forced: bool,
     },
+    /// To [`Request::Awaited`]. The number counts all pieces that velod has received since its start.
+    Awaited(u64, Vec<AwaitedBlob>),
 }
 
 /// The sender of a call.

@@ -185,6 +185,8 @@ fn requests() -> Vec<Request> {
         Request::Added(vec![blob()]),
         Request::ReleaseAdded(vec![blob()]),
         Request::Supersede(blob(), vec![blob()]),
+        Request::Awaited,
+        Request::SupplyPiece(blob(), 2, b"p".to_vec()),
     ]
 }
 
@@ -278,6 +280,10 @@ fn responses() -> Vec<Response> {
         Response::Files(vec![None, Some(velo_socket::StoredFile { file: blob(), used_ms: Some(5) })]),
         Response::Owned(vec![OwnedRoot { id: root(), claims: vec![claim()], retired: vec![Owner::Job] }]),
         Response::DirectFile { is_forced: true },
+        Response::Awaited(
+            9,
+            vec![velo_socket::AwaitedBlob { blob: blob(), pieces: vec![1..2, 3..4], pullers: 5 }],
+        ),
     ]
 }
 

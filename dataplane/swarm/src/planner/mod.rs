@@ -20,6 +20,7 @@ use crate::action::{
     Action, BlobSpec, Counters, Known, Limits, Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
 use crate::announcements::Pace;
+use crate::awaited::Awaited;
 use crate::blob::{Blob, BlobSlot, DeviceId, HaveMap, Holder, Phase};
 use crate::blob_table::BlobTable;
 use crate::credit::Credit;
@@ -331,6 +332,12 @@ impl Planner {
                 as u32,
             provisional: blob.is_provisional(),
         })
+    }
+
+    /// Returns the blobs for which this node may try a server. A configured limit rules that out.
+    pub fn awaited(&self, now: u64) -> impl Iterator<Item = Awaited> {
+        let unlimited = self.blobs.iter().filter(|blob| !self.limiter.is_limited(blob.sort_key));
+        unlimited.filter_map(move |blob| Awaited::of(now, blob, self.local_node, &self.sources, &self.credit))
     }
 
     /// Returns the statistics of all sources.

@@ -1,5 +1,6 @@
 //! Tests of individual planner rules with scripted events.
 
+mod awaited;
 mod readers;
 
 use std::ops::Range;

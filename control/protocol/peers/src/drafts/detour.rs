@@ -2,7 +2,7 @@
 //!
 //! A node cannot see whether its peers or its own disk and link are the limit. So it downloads a few of the pieces that
 //! it waits for, and goes on only if its total rate has at least doubled. A small trial has few connections, each of which
-//! the server may limit, so it needs less gain. The board grants those runs like any others.
+//! the server may limit, so it needs less gain. During a download, the board grants those runs like any others.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -37,8 +37,9 @@ struct Trial {
     usual_rate: f64,
 }
 
+/// Chooses the pieces that a node reads from the server although its peers have them.
 #[derive(Debug, Default)]
-pub(super) struct Detour {
+pub struct Detour {
     /// The start of the measurement, and the number of pieces that were here then.
     since: Option<(Instant, u64)>,
     trial: Option<Trial>,
@@ -47,8 +48,25 @@ pub(super) struct Detour {
 }
 
 impl Detour {
+    /// Returns the detour of a node that need not wait for the trials of others.
+    pub fn of_first_node() -> Self {
+        Self { fewest_participants: Some(1), ..Self::default() }
+    }
+
+    /// Ends the measurement, because nothing is awaited. Failed trials still delay the next.
+    pub fn pause(&mut self) {
+        self.since = None;
+        self.trial = None;
+    }
+
+    /// Returns the time at which the peers alone would have delivered as many pieces as the running trial has.
+    pub fn deadline(&self) -> Option<Instant> {
+        let ((since, _), trial) = self.since.zip(self.trial.as_ref())?;
+        Some(since + Duration::from_secs_f64(trial.length as f64 / trial.usual_rate))
+    }
+
     /// Returns the `awaited` pieces to download now. `present` counts the pieces that are here.
-    pub(super) fn update(
+    pub fn update(
         &mut self,
         now: Instant,
         awaited: &PieceRanges,

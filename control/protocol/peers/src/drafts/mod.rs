@@ -23,6 +23,7 @@ use velo_object::{BlobId, ChainingValue, Failure, MAX_BLOB_BYTES, NodeId, PIECE_
 
 pub use self::board::{Board, PARTICIPANT_TIMEOUT};
 pub use self::claims::{Claims, HEARTBEAT_INTERVAL};
+pub use self::detour::Detour;
 pub use self::participant::{Capacity, Participant, Source};
 pub use self::peers::Peers;
 use crate::message_limits::{MAX_IDS, MAX_URL_BYTES};

@@ -342,6 +342,7 @@ impl Fake {
                 Response::MetadataEntries(page.take(limit as usize).collect())
             }
             Request::Hold(blobs) if blobs.is_empty() => Response::Done,
+            Request::Awaited => Response::Awaited(0, Vec::new()),
             other => panic!("the tests' velod does not know {other:?}"),
         };
         Ok((response, Vec::new()))

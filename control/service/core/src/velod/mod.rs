@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use velo_object::{BlobId, ErrorCode, Failure, FailureCode, IdPrefix, NodeId, ObjectId};
 use velo_runtime::boxed;
 use velo_socket::{
-    BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request, Response, Status,
-    Withholding,
+    AwaitedBlob, BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request,
+    Response, Status, Withholding,
 };
 
 pub use draft::DraftLink;
@@ -346,6 +346,19 @@ impl Velod {
         let file = file
             .map_err(|error| VelodError::Down(format!("cannot create a memory file for {blob}: {error}")))?;
         self.ingest(blob, file.into()).await
+    }
+
+    /// Returns the number of received pieces, and the blobs for which a server could be faster than their holders.
+    #[boxed]
+    pub async fn awaited(&self) -> Result<(u64, Vec<AwaitedBlob>), VelodError> {
+        let pending = self.0.request(Request::Awaited, Vec::new());
+        expect!(pending, "awaited", Response::Awaited(present, blobs) => (present, blobs))
+    }
+
+    /// Adds a piece to a blob that a job receives. velod verifies it.
+    pub async fn supply_piece(&self, blob: BlobId, index: u64, bytes: Vec<u8>) -> Result<(), VelodError> {
+        let pending = self.0.request(Request::SupplyPiece(blob, index, bytes), Vec::new());
+        expect!(pending, "supply a piece", Response::Done => ())
     }
 
     /// Makes the small files of a stored pack available by their ids, and shares those that other packs have.

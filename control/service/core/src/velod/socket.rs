@@ -64,6 +64,7 @@ impl Limits {
             Request::Ingest { .. }
             | Request::IngestSized { .. }
             | Request::Adopt { .. }
+            | Request::SupplyPiece(..)
             | Request::IndexPack(_) => &self.ingests,
             _ => &self.ordinary,
         }

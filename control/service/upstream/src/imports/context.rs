@@ -14,6 +14,7 @@ use super::delegate::Delegator;
 use super::hosts::Hosts;
 use super::list::Sources;
 use super::mapping::{Mapped, Mappings};
+use super::slow_holders::SlowHolders;
 use super::witnesses::{Reach, Witnesses};
 
 /// Maximum number of open drafts. Each needs one of velod's connections.
@@ -29,6 +30,7 @@ pub(super) struct Context {
     pub(super) witnesses: Arc<Witnesses>,
     pub(super) cross_checker: Arc<CrossChecker>,
     pub(super) delegator: Delegator,
+    pub(super) slow_holders: Arc<SlowHolders>,
     pub(super) draft_permits: Semaphore,
 }
 

@@ -4,7 +4,8 @@
 //!    `reader.rs` reads ranges for the endpoints, and `planned.rs` for local processes. `downloads.rs` combines the
 //!    requests for one file.
 //! 2. `strategy.rs` looks for a signed record of the blob that this version contained (`mapping.rs`, `witnesses.rs`).
-//!    If a member has that blob, it is fetched like any other (`pull.rs`).
+//!    If a member has that blob, it is fetched like any other (`pull.rs`). The server helps out if that is slow
+//!    (`slow_holders.rs`).
 //! 3. Otherwise the nodes of a zone that want the file download it: together in ranges (`joint/`), or one of them with
 //!    a single request (`single.rs`, and `batch.rs` for small files). `hosts.rs` carries their coordination. The bytes
 //!    go to a draft ([`velo_core::drafts`]).
@@ -42,7 +43,9 @@ mod pull;
 mod reader;
 mod served;
 mod single;
+mod slow_holders;
 mod snapshot;
+mod stalls;
 mod state;
 mod strategy;
 mod tree;
@@ -52,6 +55,7 @@ mod urls;
 mod version;
 mod wants;
 mod witnesses;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -104,6 +108,7 @@ use self::list::Sources;
 use self::mapping::Mappings;
 use self::pull::Puller;
 use self::reader::ReadRequest;
+use self::slow_holders::SlowHolders;
 use self::wants::ALL_PIECES;
 use self::witnesses::Witnesses;
 use crate::access::RecordStore;
@@ -313,6 +318,7 @@ impl Imports {
                 mappings.clone(),
             ),
             delegator: Delegator::new(cluster.clone(), mappings.clone(), egress.clone()),
+            slow_holders: SlowHolders::new(velod.clone(), cluster.peers().metrics, sources.clone()),
             draft_permits: Semaphore::new(MAX_DRAFTS),
             hosts,
             cluster,
@@ -367,6 +373,10 @@ impl Imports {
             ReadRequest { access, range, is_early, served: Arc::default() },
         )
         .await
+    }
+
+    pub(crate) fn slow_holders(&self) -> &Arc<SlowHolders> {
+        &self.context.slow_holders
     }
 
     /// Handles a member's request about a download.

@@ -17,6 +17,16 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the mapping of a file once a member has its content.
 pub(super) async fn get(context: &Arc<Context>, download: &Arc<Download>) -> Result<Mapped, ImportError> {
+    let mapped = find_or_download(context, download).await?;
+    let access = &download.access;
+    let is_here = download.progress_bytes() == mapped.0.size_bytes;
+    if !is_here && !access.is_for_peer && context.delegator.may_have_access(&access.file.url) {
+        context.slow_holders.add_server(mapped.0.blob, access);
+    }
+    Ok(mapped)
+}
+
+async fn find_or_download(context: &Arc<Context>, download: &Arc<Download>) -> Result<Mapped, ImportError> {
     let key = download.access.file.key();
     if let Some(mapped) = context.local_mapping(&key).await {
         return Ok(mapped);
@@ -98,7 +108,7 @@ async fn get_through_peer(
         result = &mut following => return result,
         mapped = delegated => mapped?,
     };
-    let (count, mut before) = (|| download.arrivals.draft().map_or(0, |draft| draft.count()), 0);
+    let (count, mut before) = (|| download.written_pieces(), 0);
     while count() > std::mem::replace(&mut before, count()) {
         if let Ok(result) = tokio::time::timeout(FOLLOW_TIMEOUT, &mut following).await {
             return result;

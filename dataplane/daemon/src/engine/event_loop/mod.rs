@@ -186,6 +186,11 @@ impl Engine {
             }
             Input::Stored(blob, size_bytes) => transfers.handle_stored(now, swarm, blob, size_bytes),
             Input::Limits(rates) => swarm.set_limits(now, rates),
+            Input::Awaited(answer) => {
+                _ = answer.send((swarm.planner.counters().verified, swarm.planner.awaited(now).collect()))
+            }
+            Input::Target(blob, answer) => _ = answer.send(transfers.wants().target(&blob)),
+            Input::Supplied(target, index) => transfers.handle_supplied(now, swarm, &target, index),
             Input::Draft(change) => transfers.handle_draft_change(now, swarm, *change),
             Input::Session(event) => self.handle_session_event(now, *event),
             Input::StoreResult(result) => transfers.handle_store_result(now, swarm, *result),

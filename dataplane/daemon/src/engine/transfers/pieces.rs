@@ -180,12 +180,24 @@ impl Transfers {
         // A want that becomes active reads the state of its draft.
         let Some(pieces) = want.size_bytes.map(Pieces::new).filter(|_| want.is_draft()) else { return };
         for index in added {
-            swarm.announcer.add_piece(key, (index, false), true);
-            if swarm.planner.handle_verified(now, &key, index) {
-                self.add_progress(now, key, None, pieces.len(index));
-            }
+            self.add_local_piece(now, swarm, key, index, pieces.len(index));
         }
         swarm.planner.expect(now, &key, expected);
+    }
+
+    /// Handles a piece that a local process has added to a transfer from peers.
+    pub(crate) fn handle_supplied(&mut self, now: u64, swarm: &mut Swarm, target: &Arc<Target>, index: u64) {
+        let want = self.wants.get(&target.blob()).filter(|want| want.receives_into(target));
+        if let Some(size_bytes) = want.and_then(|want| want.size_bytes) {
+            self.add_local_piece(now, swarm, target.blob(), index, Pieces::new(size_bytes).len(index));
+        }
+    }
+
+    fn add_local_piece(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, index: u64, bytes: u64) {
+        swarm.announcer.add_piece(blob, (index, false), true);
+        if swarm.planner.handle_verified(now, &blob, index) {
+            self.add_progress(now, blob, None, bytes);
+        }
     }
 
     /// Records in the jobs' statuses that a holder did not deliver, so that velo-control can correct the
