@@ -2,6 +2,7 @@
 //! or restored.
 
 mod backup;
+mod clones;
 mod direct_io;
 mod direct_io_faults;
 mod fixtures;

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::LazyLock;
 
 use parking_lot::Mutex;
@@ -38,6 +38,11 @@ pub fn copy(
     }
     let is_whole_file = from.offset_bytes == 0 && from.file.metadata()?.len() == from.size_bytes;
     if is_whole_file && rustix::fs::ioctl_ficlone(to, &from.file).is_ok() {
+        // Somebody could have edited the file through a hard link.
+        if from.is_fresh && from.file.metadata()?.nlink() == 1 {
+            step(from.size_bytes);
+            return Ok(());
+        }
         return verify(&Content::of(to.try_clone()?)?, blob, interrupt, step);
     }
     to.set_len(from.size_bytes)?;
@@ -124,7 +129,6 @@ fn hash_and_write(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::MetadataExt;
 
     fn copied(from: &Content, blob: BlobId) -> anyhow::Result<Content> {
         let (to, mut reported_bytes) = (tempfile::tempfile()?, 0);

@@ -33,6 +33,7 @@ impl Get<'_> {
         }
         let mut traffic = Traffic::default();
         let stat = velod.stat_one(id.blob)?;
+        let is_fresh = stat.is_none() && !request.checksum;
         if keep.writes_directly(velod, id.blob)? {
             self.progress.phase("getting");
             let stat = stat.filter(|stat| stat.complete);
@@ -105,7 +106,7 @@ impl Get<'_> {
             blob: id.blob,
             mtime_ns: 0,
             readers,
-            content,
+            content: Content { is_fresh, ..content },
             link: self.options.link,
         };
         let placed = placement.run(self.limits.interrupt, |bytes| self.progress.add(bytes))?;

@@ -16,12 +16,14 @@ pub struct Content {
     pub offset_bytes: u64,
     /// The size of the blob.
     pub size_bytes: u64,
+    /// Whether the node has received and verified all of it during this command. A clone is then not read back.
+    pub is_fresh: bool,
 }
 
 impl Content {
     /// Describes a range of a file.
     pub fn new(file: Arc<File>, offset_bytes: u64, size_bytes: u64) -> Self {
-        Self { file, offset_bytes, size_bytes }
+        Self { file, offset_bytes, size_bytes, is_fresh: false }
     }
 
     /// Returns the complete file as a blob.

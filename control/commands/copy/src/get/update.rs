@@ -71,17 +71,30 @@ impl<'a, 'g> Update<'a, 'g> {
         }
         let large = selection.iter().filter(|entry| entry.has_content() && !entry.is_packed());
         let large = distinct(large.map(|entry| entry.blob));
+        let mut fresh = if self.plan.request.checksum { HashSet::new() } else { self.absent(&large)? };
         if self.get.options.keep == Keep::InStore {
             in_place::copy_into_store(self.velod, large, self.get.limits.interrupt)?;
         }
         let copied = self.transfer()?;
         summary.transfer_seconds = started.elapsed().as_secs_f64();
         let received = &changed - &copied.iter().copied().collect();
-        self.copy(copied, summary)?;
+        // The owner of a file in the destination can edit it.
+        fresh.retain(|blob| !self.received.contains_key(blob));
+        self.copy(copied, &fresh, summary)?;
         self.check_available()?;
 
         summary.traffic = self.traffic;
         Ok(received)
+    }
+
+    /// Returns the blobs of which the node has no piece.
+    fn absent(&mut self, blobs: &[BlobId]) -> anyhow::Result<HashSet<BlobId>> {
+        let mut absent = HashSet::new();
+        for batch in blobs.chunks(MAX_ROOTS) {
+            let stats = batch.iter().zip(self.velod.stat(batch.to_vec())?);
+            absent.extend(stats.filter_map(|(blob, stat)| stat.is_none().then_some(*blob)));
+        }
+        Ok(absent)
     }
 
     /// Fetches large files into the destination and the rest into the store. Returns the entries to copy.
@@ -193,7 +206,12 @@ impl<'a, 'g> Update<'a, 'g> {
     }
 
     /// Copies entries out of the store. Content that is damaged or gone is fetched again.
-    fn copy(&mut self, mut indexes: Vec<usize>, summary: &mut Summary) -> anyhow::Result<()> {
+    fn copy(
+        &mut self,
+        mut indexes: Vec<usize>,
+        fresh: &HashSet<BlobId>,
+        summary: &mut Summary,
+    ) -> anyhow::Result<()> {
         let Plan { selection, request, keep, replacement, .. } = self.plan;
         let mut refetched = Vec::new();
         for repairs in 0.. {
@@ -207,6 +225,7 @@ impl<'a, 'g> Update<'a, 'g> {
             let mut contents = Contents::of(self.velod, &mut opener, selection.tree, self.received.clone());
             let writer = Writer {
                 selection,
+                fresh,
                 link: self.get.options.link,
                 replacement,
                 interrupt: self.get.limits.interrupt,

@@ -1,5 +1,6 @@
 //! Writes the entries that differ: this thread makes directories and opens contents, others copy.
 
+use std::collections::HashSet;
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,14 +10,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use velo_context::interrupt::Interrupt;
 use velo_context::progress::Progress;
-use velo_object::EntryKind;
+use velo_object::{BlobId, EntryKind};
 use velo_pacing::Backoff;
 
 use super::content::Contents;
 use super::destination::Destination;
 use super::place::{Placed, Placement, set_mtime};
 use super::selection::Selection;
-use super::source::Damaged;
+use super::source::{Content, Damaged};
 use super::staging::{Replacement, Slot};
 use super::threads;
 
@@ -38,6 +39,8 @@ pub struct Written {
 /// The settings for writing entries.
 pub struct Writer<'a> {
     pub selection: &'a Selection<'a>,
+    /// See [`Content::is_fresh`].
+    pub fresh: &'a HashSet<BlobId>,
     pub link: bool,
     pub replacement: Replacement,
     pub interrupt: &'a Interrupt,
@@ -92,7 +95,7 @@ impl Writer<'_> {
                     continue;
                 }
                 let placement = contents.open_local_entry(&entry).map(|content| Placement {
-                    content,
+                    content: Content { is_fresh: self.fresh.contains(&entry.blob), ..content },
                     dir,
                     name,
                     display_name: destination.display_path(entry.path),
@@ -155,10 +158,9 @@ mod tests {
     use std::ffi::OsString;
     use std::sync::Arc;
 
-    use velo_object::{BlobId, Readers};
+    use velo_object::Readers;
 
     use super::*;
-    use crate::get::source::Content;
     use crate::get::temporary::{private_name, sweep};
 
     fn placement(dir: &std::path::Path, name: &str, kind: EntryKind, bytes: &[u8]) -> Placement {
