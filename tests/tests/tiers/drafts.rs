@@ -147,6 +147,11 @@ fn a_frozen_destination_does_not_block_its_url() {
         wait_until("the download stalls", || node.log().contains("waits for the volume"));
         if is_killed {
             first.kill().unwrap();
+        } else {
+            wait_until("the status warns", || {
+                let status = node.command(&["--json", "status"]).output().unwrap();
+                String::from_utf8_lossy(&status.stdout).contains("a volume is stuck")
+            });
         }
         let mut second = node.command(&["get", URL, text(&healthy)]).spawn().unwrap();
         wait_until("the second download ends", || second.try_wait().unwrap().is_some());

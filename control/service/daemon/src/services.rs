@@ -99,6 +99,7 @@ impl Services {
         problem_reporters.push(Arc::clone(&upstream.access.audit) as _);
         problem_reporters.push(Arc::clone(&upstream.access.tokens) as _);
         problem_reporters.push(Arc::clone(&upstream.health) as _);
+        problem_reporters.push(Arc::clone(&upstream.imports) as _);
         problem_reporters.push(Arc::clone(&leaving) as _);
         problem_reporters.push(Arc::clone(&backups) as _);
         let conditions = Arc::new(Conditions::new(Arc::clone(cluster)));

@@ -54,6 +54,13 @@ impl ReportProblems for Admission {
     }
 }
 
+impl ReportProblems for velo_upstream::imports::Imports {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let text = "a volume is stuck: the destination of a download completes no writes: check its disk or server; the node's log has the URL";
+        Vec::from_iter(self.has_stuck_destination().then(|| (Severity::Warning, text.to_owned())))
+    }
+}
+
 impl ReportProblems for Audit {
     fn problems(&self) -> Vec<(Severity, String)> {
         let text = "the audit log cannot be written, so lines are lost: the node's log has the cause";

@@ -375,6 +375,11 @@ impl Imports {
         .await
     }
 
+    /// Whether the destination of a download has taken no write for a long time.
+    pub fn has_stuck_destination(&self) -> bool {
+        self.downloads.stalls.has_stuck()
+    }
+
     pub(crate) fn slow_holders(&self) -> &Arc<SlowHolders> {
         &self.context.slow_holders
     }

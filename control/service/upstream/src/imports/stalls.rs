@@ -15,15 +15,23 @@ use super::download::{Download, Lane, Offer};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A download is stalled after this many consecutive samples with a pending write and no new piece.
 const STALL_SAMPLES: u32 = 12;
+/// The number of such samples after which the operator is told.
+const STUCK_SAMPLES: u32 = 40;
 
 #[derive(Default)]
 pub(super) struct Stalls {
     /// The newest is last.
     offers: Mutex<Vec<Weak<Offer>>>,
     stalled: watch::Sender<Vec<Arc<Download>>>,
+    /// Each stuck download has a reference.
+    stuck: Arc<()>,
 }
 
 impl Stalls {
+    pub(super) fn has_stuck(&self) -> bool {
+        Arc::strong_count(&self.stuck) > 1
+    }
+
     pub(super) fn add_offer(&self, offer: &Arc<Offer>) {
         let mut offers = self.offers.lock();
         offers.retain(|offer| offer.strong_count() > 0);
@@ -56,6 +64,7 @@ impl Stalls {
             samples =
                 if self.is_waiting(&download) && pieces <= before { samples.saturating_add(1) } else { 0 };
             self.set_stalled(&download, samples >= STALL_SAMPLES);
+            let _stuck = (samples >= STUCK_SAMPLES).then(|| Arc::clone(&self.stuck));
             velo_runtime::tick(SAMPLE_INTERVAL).await;
         }
         self.set_stalled(&download, false);
