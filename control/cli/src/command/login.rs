@@ -10,7 +10,7 @@ use velo_context::exit::Failure;
 use velo_context::node::Node;
 use velo_context::{login, output};
 
-use super::token::format_rights;
+use super::token::describe;
 
 /// Store an access token, so that commands use a node on another host
 ///
@@ -51,7 +51,7 @@ impl Login {
             node.output.note(format!("This host has its own node, so commands use the login only with --server {url} or VELO_SERVER."));
         }
         node.output.result(&json!({ "ok": true, "server": url, "token": token, "file": path }), || {
-            let (rights, expiry) = (format_rights(&token.grants), output::date(token.expires_ms));
+            let (rights, expiry) = (describe(&token), output::date(token.expires_ms));
             format!("Logged in to {url} as `{}` until {expiry} UTC, with the rights: {rights}", token.label)
         })
     }

@@ -96,8 +96,9 @@ impl Rights {
 }
 
 /// Describes the rights of a token, and the jobs that have them.
-fn describe(token: &AccessTokenView) -> String {
-    let mut text = format_rights(&token.grants);
+pub fn describe(token: &AccessTokenView) -> String {
+    let rights = token.grants.iter().map(|grant| format!("{} {}", grant.right, grant.on));
+    let mut text = Vec::from_iter(rights).join(", ");
     text.extend(token.shares.iter().map(|on| format!(", share {on}")));
     if let Some(trust) = &token.trust {
         text += &format!("; for issuer {}, audience {}", trust.issuer, trust.audience);
@@ -127,10 +128,6 @@ fn print_secret(node: &Node, created: &CreatedToken, verb: &str) -> anyhow::Resu
 /// Keeps a secret out of the path of a request.
 fn without_secret(token: String) -> String {
     Secret::find(&token).map_or(token, |secret| secret.id().to_string())
-}
-
-pub fn format_rights(grants: &[Grant]) -> String {
-    Vec::from_iter(grants.iter().map(|grant| format!("{} {}", grant.right, grant.on))).join(", ")
 }
 
 pub fn create(
