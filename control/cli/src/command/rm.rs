@@ -223,7 +223,7 @@ fn confirm_last_copy(control: &Control, id: &str) -> anyhow::Result<()> {
 fn not_found_message(id: &ObjectId, others: &[String]) -> String {
     match others {
         [] => format!("{id} is not on this node"),
-        names => format!("{id} is not on this node, but on {}", names.join(", ")),
+        names => format!("{id} is not on this node, but on {}: run `velo rm` there", names.join(", ")),
     }
 }
 
