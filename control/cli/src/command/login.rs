@@ -51,7 +51,8 @@ impl Login {
             node.output.note(format!("This host has its own node, so commands use the login only with --server {url} or VELO_SERVER."));
         }
         node.output.result(&json!({ "ok": true, "server": url, "token": token, "file": path }), || {
-            let (rights, expiry) = (describe(&token), output::date(token.expires_ms));
+            let rights = describe(&token);
+            let expiry = output::date(token.expires_ms);
             format!("Logged in to {url} as `{}` until {expiry} UTC, with the rights: {rights}", token.label)
         })
     }
