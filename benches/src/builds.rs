@@ -76,7 +76,8 @@ fn rates(report: &mut Report, rounds: usize) -> Result<()> {
     std::fs::create_dir(cluster.path("dav"))?;
     let dav = "dav_methods PUT; create_full_put_path on;";
     let nginx = tools::nginx_with(cluster.scratch.path(), &cluster.path("dav"), false, dav)?;
-    let (first, second) = (port(&cluster.nodes[0])?, port(&cluster.nodes[1])?);
+    let first = port(&cluster.nodes[0])?;
+    let second = port(&cluster.nodes[1])?;
     let rows = [
         ("writes", first, "PUT", b'2'),
         ("hits on the node that has the entry", first, "GET", b'2'),
@@ -126,7 +127,9 @@ fn anonymous_megabytes(pid: i32) -> Result<f64> {
 
 fn memory(report: &mut Report, counts: &[usize]) -> Result<()> {
     let cluster = start(2, Some("/dev/shm"));
-    let (writer, other, mut written) = (&cluster.nodes[0], &cluster.nodes[1], 0);
+    let writer = &cluster.nodes[0];
+    let other = &cluster.nodes[1];
+    let mut written = 0;
     let processes = [
         ("velod", writer.velod_pid()),
         ("velo-control", writer.control_pid()),

@@ -83,7 +83,8 @@ impl Run<'_> {
     /// Returns the costs of the sender and of the receiver in each round.
     fn transfers(&self, settings: &Settings, source: &Path, files: u32) -> anyhow::Result<[Vec<Ceiling>; 2]> {
         let cluster = Cluster::start_with(2, settings);
-        let (id, dest) = (put(&cluster.nodes[0], source, &["--in-place"])?.to_string(), cluster.path("dest"));
+        let id = put(&cluster.nodes[0], source, &["--in-place"])?.to_string();
+        let dest = cluster.path("dest");
         let usage = |side: usize| anyhow::Ok(Usage::from_status(cluster.nodes[side].socket().status()?));
         let mut runs = [Vec::new(), Vec::new()];
         for _ in 0..self.rounds {
@@ -138,7 +139,8 @@ impl Run<'_> {
         let mut runs = Vec::new();
         for _ in 0..self.rounds {
             let cluster = Cluster::start_with(1, &within(self.scratch));
-            let (node, dest) = (&cluster.nodes[0], cluster.path("dest"));
+            let node = &cluster.nodes[0];
+            let dest = cluster.path("dest");
             let spent = || [node.control_pid(), node.velod_pid()].map(|pid| processor_seconds(&[pid]));
             let get = ["get", &format!("http://{}/source", server.address), text(&dest)?];
             let before = spent();

@@ -82,7 +82,8 @@ fn svg(
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n<text x=\"{LEFT}\" y=\"22\" font-size=\"15\">{title}</text>\n"
     );
     for (value, mark) in scale.ticks() {
-        let (at, to) = (y(value), WIDTH - RIGHT);
+        let at = y(value);
+        let to = WIDTH - RIGHT;
         writeln!(
             out,
             "<path d=\"M{LEFT} {at:.1}H{to}\" stroke=\"#ddd\"/><text x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{mark}</text>",
@@ -117,7 +118,8 @@ fn svg(
             let (cx, cy) = point.split_once(',').unwrap_or_default();
             writeln!(out, "<circle cx=\"{cx}\" cy=\"{cy}\" r=\"3\" fill=\"{colour}\"/>")?;
         }
-        let (at, legend_y) = (WIDTH - RIGHT + 12.0, TOP + 20.0 * number as f64);
+        let at = WIDTH - RIGHT + 12.0;
+        let legend_y = TOP + 20.0 * number as f64;
         writeln!(
             out,
             "<path d=\"M{at} {legend_y}h18\" stroke=\"{colour}\" stroke-width=\"2\"/><text x=\"{}\" y=\"{}\">{}</text>",

@@ -36,7 +36,8 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     registry.link.bytes_per_s.store(LINK_BYTES_PER_S, Relaxed);
     // Returns the seconds until the last client is done, and the copies that the registry sent.
     let pull = |image: &dyn Fn(usize) -> String| {
-        let (scratch, started) = (tempfile::tempdir()?, Instant::now());
+        let scratch = tempfile::tempdir()?;
+        let started = Instant::now();
         run_all((0..CLIENTS).map(|client| skopeo(&scratch.path().join(client.to_string()), &image(client))));
         let copies = registry.link.sent_bytes.swap(0, Relaxed) as f64 / image_bytes as f64;
         anyhow::Ok((started.elapsed().as_secs_f64(), copies))
@@ -53,7 +54,8 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     if report.is_selected(&beside_nginx) {
-        let (scratch, address) = (tempfile::tempdir()?, tools::free_address()?);
+        let scratch = tempfile::tempdir()?;
+        let address = tools::free_address()?;
         // The default lock of 5 s would let all clients through to the registry.
         let cache = format!(
             "proxy_cache_path {}/cache keys_zone=layers:1m; server {{ listen {address}; location / {{ \

@@ -159,8 +159,8 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
         report.ratio(&name, (own, "s"), against, other / own, Thresholds::new(1.3, 2.0));
     }
     let [own, other] = ["velo", "download"].map(|loader| median_of(&samples, loader, |run| run.open_s));
-    let (name, against) =
-        (format!("fetch {size} of another node"), format!("huggingface_hub alone {other:.2} s"));
+    let name = format!("fetch {size} of another node");
+    let against = format!("huggingface_hub alone {other:.2} s");
     report.ratio(&name, (own, "s"), against, other / own, Thresholds::NONE);
     Ok(())
 }
@@ -207,7 +207,8 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     wait_for_all(&mut followers)?;
     (0..=FOLLOWERS).try_for_each(|at| hub.limit_rate(at, MBIT)).context("`tc … tbf`")?;
 
-    let (mut received, mut publishing) = (Vec::new(), Vec::new());
+    let mut received = Vec::new();
+    let mut publishing = Vec::new();
     let mut samples = [Vec::new(), Vec::new()];
     for _ in 0..runs {
         for (count, samples) in [1, FOLLOWERS].into_iter().zip(&mut samples) {

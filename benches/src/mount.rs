@@ -124,7 +124,8 @@ fn evict_files(cluster: &Cluster) {
 
 /// Reads a file of `size` bytes and returns the elapsed seconds.
 fn read_file(path: &Path, size: u64) -> anyhow::Result<f64> {
-    let (started, mut buffer) = (Instant::now(), vec![0; MIB as usize]);
+    let started = Instant::now();
+    let mut buffer = vec![0; MIB as usize];
     let mut file = File::open(path)?;
     (0..size / MIB).try_for_each(|_| file.read_exact(&mut buffer))?;
     Ok(started.elapsed().as_secs_f64())
@@ -134,8 +135,11 @@ fn read_file(path: &Path, size: u64) -> anyhow::Result<f64> {
 /// that byte.
 fn read_files(dir: &Path, source: &Path, size: u64, seed: u64) -> anyhow::Result<f64> {
     let mut random = StdRng::seed_from_u64(seed);
-    let (name, at) = (format!("part-{}", random.random_range(0..FILES)), random.random_range(0..size));
-    let (started, mut byte, mut expected) = (Instant::now(), [0], [0]);
+    let name = format!("part-{}", random.random_range(0..FILES));
+    let at = random.random_range(0..size);
+    let started = Instant::now();
+    let mut byte = [0];
+    let mut expected = [0];
     File::open(dir.join(&name))?.read_exact_at(&mut byte, at)?;
     let first = started.elapsed().as_secs_f64() * 1e3;
     for number in 0..FILES {
@@ -155,14 +159,19 @@ fn touch_pages(file: &Path) -> anyhow::Result<f64> {
 fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let (size, name, count) = if quick { (64 * MIB, "512 MiB", 1) } else { (512 * MIB, "4 GiB", 5) };
     let (cluster, source) = cluster(FILES, size)?;
-    let (node, dir, copy) = (&cluster.nodes[1], cluster.path("mounted"), cluster.path("copy"));
+    let node = &cluster.nodes[1];
+    let dir = cluster.path("mounted");
+    let copy = cluster.path("copy");
     // rclone finds the files in nginx's listing.
     let nginx = tools::nginx_with(&cluster.path("tools"), &source, false, "autoindex on;").ok();
     let rclone = tools::find("rclone").filter(|_| tools::find("fusermount3").is_some()).zip(nginx);
     if rclone.is_none() {
         report.note("rclone, fusermount3 or nginx is not installed");
     }
-    let (mut get_times, mut cold, mut first, mut other) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut get_times = Vec::new();
+    let mut cold = Vec::new();
+    let mut first = Vec::new();
+    let mut other = Vec::new();
     let mut get_and_read_times = Vec::new();
     for round in 0..count {
         for mounts in [round % 2 == 1, round % 2 == 0] {
@@ -202,7 +211,8 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         20.0,
     );
     report.info("the same: median", median(first), "ms");
-    let (own, plain) = (median(cold), median(get_times));
+    let own = median(cold);
+    let plain = median(get_times);
     let name = format!("{name} of another node, mounted: read everything");
     report.ratio(&name, (own, "s"), format!("velo get {plain:.2} s"), plain / own, Thresholds::NONE);
     let get_and_read = median(get_and_read_times);
@@ -238,10 +248,12 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 /// Returns the median seconds with `read` and with `mmap` for both files. An unmeasured first round fills the
 /// page cache.
 fn read_warm(files: [&Path; 2], size: u64, rounds: u64) -> anyhow::Result<[[f64; 2]; 2]> {
-    let (mut by_read, mut by_map) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+    let mut by_read = [Vec::new(), Vec::new()];
+    let mut by_map = [Vec::new(), Vec::new()];
     for round in 0..=rounds as usize {
         for at in [round % 2, 1 - round % 2] {
-            let (read, mapped) = (read_file(files[at], size)?, touch_pages(files[at])?);
+            let read = read_file(files[at], size)?;
+            let mapped = touch_pages(files[at])?;
             if round > 0 {
                 by_read[at].push(read);
                 by_map[at].push(mapped);
@@ -266,7 +278,8 @@ fn scattered(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let (size, name, count) = if quick { (1 << 30, "1 GiB", 1) } else { (10 << 30, "10 GiB", 5) };
     let (cluster, source) = cluster(1, size)?;
     fs::remove_dir_all(source)?;
-    let (node, dir) = (&cluster.nodes[1], cluster.path("mounted"));
+    let node = &cluster.nodes[1];
+    let dir = cluster.path("mounted");
     let mut blocks: Vec<u64> = (0..size / MIB).collect();
     blocks.shuffle(&mut StdRng::seed_from_u64(1));
     blocks.truncate(blocks.len() / 20);

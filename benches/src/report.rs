@@ -93,7 +93,8 @@ impl Report {
     ) {
         let Thresholds { floor: bar, goal } = thresholds;
         let ok = bar.is_none_or(|bar| ratio >= bar);
-        let (name, unit) = (name.to_owned(), unit.to_owned());
+        let name = name.to_owned();
+        let unit = unit.to_owned();
         self.push(Row { name, value, unit, against, ratio: Some(ratio), bar, goal, ok });
     }
 
@@ -115,8 +116,12 @@ impl Report {
 
     /// Adds an informational row.
     pub fn info(&mut self, name: &str, value: f64, unit: &'static str) {
-        let (against, ratio, bar, goal) = ("stated".to_owned(), None, None, None);
-        let (name, unit) = (name.to_owned(), unit.to_owned());
+        let against = "stated".to_owned();
+        let ratio = None;
+        let bar = None;
+        let goal = None;
+        let name = name.to_owned();
+        let unit = unit.to_owned();
         self.push(Row { name, value, unit, against, ratio, bar, goal, ok: true });
     }
 

@@ -143,7 +143,8 @@ impl HttpFile {
     /// server.
     fn read(&self, reference: Option<&File>) -> anyhow::Result<Timing> {
         let next = AtomicU64::new(0);
-        let (before, started) = (processor_seconds(&self.pids), Instant::now());
+        let before = processor_seconds(&self.pids);
+        let started = Instant::now();
         std::thread::scope(|scope| {
             let connections: Vec<_> =
                 (0..CONNECTIONS).map(|_| scope.spawn(|| self.read_some(&next, reference))).collect();
@@ -157,7 +158,8 @@ impl HttpFile {
     /// Claims ranges from `next` and reads them over one connection.
     fn read_some(&self, next: &AtomicU64, reference: Option<&File>) -> anyhow::Result<()> {
         let mut connection = TcpStream::connect(self.address)?;
-        let (mut buffer, mut expected) = (vec![0; BUFFER_BYTES], vec![0; BUFFER_BYTES]);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut expected = vec![0; BUFFER_BYTES];
         loop {
             let start = next.fetch_add(RANGE_BYTES, Ordering::Relaxed);
             if start >= self.bytes {
@@ -171,7 +173,8 @@ impl HttpFile {
                 end - 1
             );
             connection.write_all(head.as_bytes())?;
-            let (mut filled, mut at) = (read_head(&mut connection, &mut buffer, end - start)?, start);
+            let mut filled = read_head(&mut connection, &mut buffer, end - start)?;
+            let mut at = start;
             loop {
                 if let Some(file) = reference {
                     file.read_exact_at(&mut expected[..filled], at)?;

@@ -63,7 +63,8 @@ fn small_files(
         }
         remove(&source);
         let Timing { seconds, cpu_seconds } = median_run(&runs);
-        let (name, rate) = (format!("velo put, {count} small files"), count as f64 / seconds);
+        let name = format!("velo put, {count} small files");
+        let rate = count as f64 / seconds;
         report.ratio(
             &name,
             (rate / 1e3, "1000/s"),
@@ -77,7 +78,8 @@ fn small_files(
     report.at_most("ten times the small files: processor time per file", growth, "×", 1.25, 1.0);
 
     let cluster = last.context("at least one round")?;
-    let (node, put_at) = (&cluster.nodes[0], Instant::now());
+    let node = &cluster.nodes[0];
+    let put_at = Instant::now();
     let listed = listing_megabytes(node)? * 1e6 / max_files as f64;
     report.at_most("velo ls --json of the small files: memory per entry", listed, "B", 500.0, 200.0);
     if !quick {
@@ -92,7 +94,8 @@ fn small_files(
 fn listing_megabytes(node: &Node) -> anyhow::Result<f64> {
     let mut ls = node.command(&["--json", "ls", "files"]).stdout(Stdio::piped()).spawn()?;
     let mut output = ls.stdout.take().context("a pipe")?;
-    let (mut buffer, mut peak) = (vec![0; 1 << 16], 0.0);
+    let mut buffer = vec![0; 1 << 16];
+    let mut peak = 0.0;
     while output.read(&mut buffer)? > 0 {
         peak = megabytes(ls.id() as i32, "VmHWM").unwrap_or(peak);
     }
@@ -115,7 +118,8 @@ fn many_names(report: &mut Report, count: usize, rounds: usize, quick: bool) -> 
         }
         Ok(())
     };
-    let (mut restarts, mut joins) = (Vec::new(), Vec::new());
+    let mut restarts = Vec::new();
+    let mut joins = Vec::new();
     for _ in 0..rounds {
         let first = &mut cluster.nodes[0];
         first.stop();
@@ -145,7 +149,8 @@ fn many_names(report: &mut Report, count: usize, rounds: usize, quick: bool) -> 
 /// Sets names over HTTP, on several connections.
 fn set_names(node: &Node, count: usize, id: &str) -> anyhow::Result<()> {
     const CONNECTIONS: usize = 32;
-    let (address, token) = (node.http().context("the node runs")?, node.token());
+    let address = node.http().context("the node runs")?;
+    let token = node.token();
     let body = format!(r#"{{"id":"{id}"}}"#);
     let head = format!(
         "HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\nContent-Type: application/json\r\nContent-Length: {}",
@@ -176,7 +181,8 @@ fn set_names(node: &Node, count: usize, id: &str) -> anyhow::Result<()> {
 /// An image with 64 MiB of data: getting it from another node, getting it again, and `velo verify`.
 fn sparse_image(report: &mut Report, size_bytes: u64, rounds: usize) -> anyhow::Result<()> {
     let cluster = Cluster::start(2);
-    let (image, dest) = (cluster.path("image"), cluster.path("dest"));
+    let image = cluster.path("image");
+    let dest = cluster.path("dest");
     content::random_file(&image, 1, 16 << 20);
     let data = fs::read(&image)?;
     let file = fs::File::options().write(true).open(&image)?;
@@ -184,13 +190,16 @@ fn sparse_image(report: &mut Report, size_bytes: u64, rounds: usize) -> anyhow::
     (1..4).try_for_each(|part| file.write_all_at(&data, part * (size_bytes / 4)))?;
     drop(file);
     let id = put(&cluster.nodes[0], &image, &[])?.to_string();
-    let (receiver, dest_text) = (&cluster.nodes[1], text(&dest)?);
+    let receiver = &cluster.nodes[1];
+    let dest_text = text(&dest)?;
     let seconds = |node: &Node, arguments: &[&str]| {
         let started = Instant::now();
         node.ok(arguments);
         started.elapsed().as_secs_f64()
     };
-    let (mut first, mut again, mut verify) = (Vec::new(), Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut again = Vec::new();
+    let mut verify = Vec::new();
     for _ in 0..rounds {
         first.push(seconds(receiver, &["get", "--force", &id, dest_text]));
         again.push(seconds(receiver, &["get", &id, dest_text]));
@@ -198,7 +207,8 @@ fn sparse_image(report: &mut Report, size_bytes: u64, rounds: usize) -> anyhow::
         receiver.ok(&["rm", &id]);
         remove(&dest);
     }
-    let (first, name) = (median(first), format!("sparse image of {} GiB", size_bytes >> 30));
+    let first = median(first);
+    let name = format!("sparse image of {} GiB", size_bytes >> 30);
     for (command, seconds) in [("velo get again", median(again)), ("velo verify", median(verify))] {
         let against = format!("the first velo get {first:.2} s");
         report.ratio(

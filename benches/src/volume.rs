@@ -35,7 +35,8 @@ impl Volume {
         }
         ensure!(rustix::process::getuid().is_root(), "only root can create a file system; set TMPDIR to one");
         let mkfs = tools::find(kind.mkfs).with_context(|| format!("{} is not installed", kind.mkfs))?;
-        let (image, mounted) = (folder.path().join("image"), folder.path().join("mounted"));
+        let image = folder.path().join("image");
+        let mounted = folder.path().join("mounted");
         rustix::fs::fallocate(File::create(&image)?, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
         std::fs::create_dir(&mounted)?;
         tools::run(Command::new(mkfs).arg("-q").arg(&image))?;

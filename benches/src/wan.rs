@@ -68,7 +68,8 @@ impl Wan {
                     sender
                 })
                 .collect();
-            let (device, carried) = (Arc::clone(device), Arc::clone(&carried));
+            let device = Arc::clone(device);
+            let carried = Arc::clone(&carried);
             std::thread::spawn(move || route(&device, link, &links, &carried[from]));
         }
         Ok(Self { ends, carried })

@@ -79,7 +79,8 @@ pub fn listing(dir: &Path) -> BTreeMap<OsString, (char, u32, u64)> {
 
 /// Panics unless both directories hold the same names, kinds, executable bits, link targets and bytes.
 pub fn assert_same(left: &Path, right: &Path) {
-    let (found_left, found_right) = (listing(left), listing(right));
+    let found_left = listing(left);
+    let found_right = listing(right);
     for (path, entry) in &found_left {
         assert_eq!(
             Some(entry),
@@ -91,7 +92,8 @@ pub fn assert_same(left: &Path, right: &Path) {
     }
     assert_eq!(found_left.len(), found_right.len(), "{} has more entries", right.display());
     for (path, (kind, ..)) in &found_left {
-        let (left, right) = (left.join(path), right.join(path));
+        let left = left.join(path);
+        let right = right.join(path);
         match kind {
             'l' => assert_eq!(fs::read_link(&left).ok(), fs::read_link(&right).ok(), "target of {path:?}"),
             'f' => assert!(same_file(&left, &right), "{path:?} differs"),
@@ -103,9 +105,11 @@ pub fn assert_same(left: &Path, right: &Path) {
 /// Whether two files have the same bytes.
 pub fn same_file(left: &Path, right: &Path) -> bool {
     let (Ok(mut left), Ok(mut right)) = (fs::File::open(left), fs::File::open(right)) else { return false };
-    let (mut a, mut b) = (vec![0; 1 << 20], vec![0; 1 << 20]);
+    let mut a = vec![0; 1 << 20];
+    let mut b = vec![0; 1 << 20];
     loop {
-        let (x, y) = (fill(&mut left, &mut a), fill(&mut right, &mut b));
+        let x = fill(&mut left, &mut a);
+        let y = fill(&mut right, &mut b);
         if x != y || a[..x] != b[..y] {
             return false;
         }
@@ -133,7 +137,8 @@ pub fn numbered_file(index: usize) -> String {
 
 /// Replaces these files of [`many_files`] with new content of `bytes` each.
 pub fn change_files(dir: &Path, seed: u64, indexes: impl IntoIterator<Item = usize>, bytes: usize) {
-    let (mut random, mut buffer) = (SmallRng::seed_from_u64(seed), vec![0; bytes]);
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut buffer = vec![0; bytes];
     for index in indexes {
         random.fill_bytes(&mut buffer);
         fs::write(dir.join(numbered_file(index)), &buffer).expect("a small file");

@@ -28,7 +28,8 @@ pub fn damage_silently(node: &Node, blob: BlobId, offset: u64) {
         || file.metadata().map(|metadata| (metadata.ctime(), metadata.ctime_nsec())).expect("metadata");
     let mut original = [0];
     file.read_exact_at(&mut original, offset).expect("the offset is inside the file");
-    let (len, protection) = (offset as usize + 1, ProtFlags::READ | ProtFlags::WRITE);
+    let len = offset as usize + 1;
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: the kernel chooses an unused address.
     let start =
         unsafe { mmap(std::ptr::null_mut(), len, protection, MapFlags::SHARED, &file, 0) }.expect("mapped");

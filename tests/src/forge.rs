@@ -72,12 +72,13 @@ impl Forge {
     }
 
     fn serve(&self, stream: &TcpStream) -> io::Result<()> {
-        let (mut reader, mut line) = (BufReader::new(stream), String::new());
+        let mut reader = BufReader::new(stream);
+        let mut line = String::new();
         reader.read_line(&mut line)?;
         let [method, target, _] = line.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
         let target = target.strip_prefix(Self::PROXIED_URL).unwrap_or(target);
-        let ((path, query), headers) =
-            (target.split_once('?').unwrap_or((target, "")), read_headers(&mut reader));
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let headers = read_headers(&mut reader);
         let header = |name: &str| headers.get(name).map_or("", String::as_str);
         let mut body = vec![0; header("content-length").parse().unwrap_or(0)];
         reader.read_exact(&mut body)?;
@@ -162,7 +163,8 @@ impl Forge {
             .env("GIT_PROJECT_ROOT", &self.root);
         let mut child = command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let mut output = BufReader::new(child.stdout.take().expect("a pipe"));
-        let (headers, mut start) = (read_headers(&mut output), Vec::new());
+        let headers = read_headers(&mut output);
+        let mut start = Vec::new();
         (&mut output).take(4096).read_to_end(&mut start)?;
         self.state.lock().packs += u64::from(String::from_utf8_lossy(&start).contains("000dpackfile\n"));
         let status = headers.get("status").map_or("200 OK", String::as_str);

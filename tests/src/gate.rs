@@ -124,7 +124,8 @@ fn error(head: &str) -> Response {
 }
 
 fn forward(server: &str, request: &Request) -> io::Result<Response> {
-    let (mut stream, mut response) = (TcpStream::connect(server.trim_start_matches("http://"))?, Vec::new());
+    let mut stream = TcpStream::connect(server.trim_start_matches("http://"))?;
+    let mut response = Vec::new();
     stream.write_all(&[request.head.as_bytes(), &request.body].concat())?;
     stream.read_to_end(&mut response)?;
     let end = response.windows(4).position(|four| four == b"\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -181,9 +182,11 @@ impl Gate {
     }
 
     fn respond(&self, request: &Request) -> io::Result<Response> {
-        let (path, login, mut state) = (request.path(), request.login(), self.state.lock());
-        let (condition, is_admitted) =
-            (state.condition, login.as_ref().is_some_and(|login| state.admitted.contains(login)));
+        let path = request.path();
+        let login = request.login();
+        let mut state = self.state.lock();
+        let condition = state.condition;
+        let is_admitted = login.as_ref().is_some_and(|login| state.admitted.contains(login));
         state.logins.extend(login);
         drop(state);
         let is_content =

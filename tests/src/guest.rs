@@ -77,7 +77,8 @@ impl Guest {
 
     /// Sends the userfaultfd to the server, and describes the memory as two consecutive regions.
     pub fn connect(&self, socket: &Path) -> io::Result<UnixStream> {
-        let (first, start) = (self.len / 4, self.start as usize);
+        let first = self.len / 4;
+        let start = self.start as usize;
         let region = |address: usize, size: usize, offset: usize| {
             format!(
                 r#"{{"base_host_virt_addr":{address},"size":{size},"offset":{offset},"page_size":{PAGE},"page_size_kib":{PAGE}}}"#

@@ -477,7 +477,8 @@ impl Cluster {
             let name = format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}");
             self.nodes.iter().map(|node| node.counter(&name)).sum()
         };
-        let (fabric_bytes, total_bytes) = (received(fabric), self.nodes.iter().map(received_by).sum::<u64>());
+        let fabric_bytes = received(fabric);
+        let total_bytes = self.nodes.iter().map(received_by).sum::<u64>();
         println!("{fabric_bytes} of {total_bytes} bytes over {fabric}");
         let log = || self.nodes.iter().map(Node::log_tail).collect::<String>();
         assert!(fabric_bytes > 0, "nothing came over {fabric}:\n{}", log());

@@ -86,7 +86,8 @@ impl Network {
     /// Creates a host with a default route, without starting its node. The node's name is `hS-N`, and its
     /// zone is `siteS`.
     pub fn host(&self, site: u8, number: u8, family: Family) -> Host {
-        let (end, name) = (End::alone(number).expect("a namespace"), format!("h{site}-{number}"));
+        let end = End::alone(number).expect("a namespace");
+        let name = format!("h{site}-{number}");
         let mut node = Node::new(&self.path(&name), &Settings::default());
         let config = format!("[node]\nname = \"{name}\"\nzone = \"site{site}\"\n");
         fs::write(node.dir.join("velo.toml"), config).expect("its configuration");
@@ -103,7 +104,8 @@ impl Network {
 
     /// Connects a host to a site.
     pub fn plug(&self, host: &Host, site: u8, number: u8, family: Family) {
-        let (port, namespace) = (format!("v{site}-{number}"), host.end.name());
+        let port = format!("v{site}-{number}");
+        let namespace = host.end.name();
         let pair = format!("type veth peer name eth{site} netns {namespace}");
         shell(&self.router, &format!("ip link add {port} master site{site} {pair}; ip link set {port} up"));
         let address = match family {
@@ -121,7 +123,8 @@ pub fn join_token(authority: &Node) -> String {
 
 /// Returns the entry of `velo peers` on `observer` for a running node, or null.
 pub fn peer_entry(observer: &Node, subject: &Node) -> Value {
-    let (peers, id) = (observer.json(&["peers"]), subject.id());
+    let peers = observer.json(&["peers"]);
+    let id = subject.id();
     let mut peers = peers["peers"].as_array().expect("a list").iter();
     peers.find(|peer| peer["node"] == id).cloned().unwrap_or_default()
 }

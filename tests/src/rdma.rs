@@ -41,7 +41,8 @@ pub fn get(node: &Node, id: &str, dest: &Path) {
 /// Transfers small files until `reader` uses RDMA for `provider`. In an emulated machine the RDMA probe is so
 /// slow that the first transfers fall back to TCP.
 pub fn warm_up(cluster: &Cluster, reader: usize, provider: usize) {
-    let (small, started_at) = (cluster.path("small"), Instant::now());
+    let small = cluster.path("small");
+    let started_at = Instant::now();
     let id = cluster.nodes[provider].id();
     let node = &cluster.nodes[reader];
     for seed in 100.. {
@@ -53,7 +54,8 @@ pub fn warm_up(cluster: &Cluster, reader: usize, provider: usize) {
         if peers.iter().any(|peer| peer["node"] == id.as_str() && peer["fabric"] == "rdma") {
             return;
         }
-        let (status, log) = (|| node.ok(&["status"]), || cluster.nodes[provider].log_tail());
+        let status = || node.ok(&["status"]);
+        let log = || cluster.nodes[provider].log_tail();
         assert!(
             started_at.elapsed() < TIMEOUT,
             "RDMA carries nothing:\n{}\n{}\n{}",

@@ -36,12 +36,14 @@ impl Link {
     fn forward(&self, mut client: &TcpStream) -> std::io::Result<()> {
         let mut server = TcpStream::connect(self.target.lock().ok_or(std::io::ErrorKind::NotConnected)?)?;
         client.set_nodelay(true)?;
-        let (mut requests, mut to_server) = (client.try_clone()?, server.try_clone()?);
+        let mut requests = client.try_clone()?;
+        let mut to_server = server.try_clone()?;
         std::thread::spawn(move || {
             let _ = std::io::copy(&mut requests, &mut to_server);
             to_server.shutdown(Shutdown::Both)
         });
-        let (mut buffer, mut carried) = (vec![0; 16 << 10], 0);
+        let mut buffer = vec![0; 16 << 10];
+        let mut carried = 0;
         while let length @ 1.. = server.read(&mut buffer)? {
             carried += length as u64;
             while (1..carried).contains(&self.pause_after_bytes.load(Ordering::Relaxed)) {
@@ -84,7 +86,8 @@ impl Registry {
         }
         let program = debian_program("docker-registry")?;
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let (address, link) = (listener.local_addr().expect("an address"), Arc::<Link>::default());
+        let address = listener.local_addr().expect("an address");
+        let link = Arc::<Link>::default();
         let dir = tempfile::tempdir().expect("a directory");
         let mut registry = Self { address, link: Arc::clone(&link), dir, program, service: None };
         std::thread::spawn(move || {
@@ -107,7 +110,8 @@ impl Registry {
                 "http": { "addr": format!("127.0.0.1:{port}") },
                 "auth": auth,
             });
-            let (path, mut command) = (self.dir.path().join("config.yml"), Command::new(&self.program));
+            let path = self.dir.path().join("config.yml");
+            let mut command = Command::new(&self.program);
             fs::write(&path, config.to_string()).expect("written");
             // The registry takes each variable `REGISTRY_*` for a setting.
             command.env_clear().arg("serve").arg(path);
@@ -155,7 +159,8 @@ impl Registry {
         let media_type = format!("application/vnd.oci.image.{kind}.v1+json");
         manifest["schemaVersion"] = 2.into();
         manifest["mediaType"] = media_type.clone().into();
-        let (url, body) = (self.url(&format!("{name}/manifests/{tag}")), manifest.to_string().into_bytes());
+        let url = self.url(&format!("{name}/manifests/{tag}"));
+        let body = manifest.to_string().into_bytes();
         let (status, _, error) = http("PUT", &url, &[("Content-Type", &media_type)], &body);
         assert_eq!(status, 201, "{}", String::from_utf8_lossy(&error));
         json!({ "mediaType": media_type, "digest": Checksum::of(&body).to_string(), "size": body.len() })

@@ -112,11 +112,9 @@ impl Author {
                 writeln!(to, "merge :{}", mark - self.random.random_range(2..6))?;
             }
             for _ in 0..self.random.random_range(2..4) {
-                let (dir, sub, file) = (
-                    self.random.random_range(0..20),
-                    self.random.random_range(0..20),
-                    self.random.random_range(0..10),
-                );
+                let dir = self.random.random_range(0..20);
+                let sub = self.random.random_range(0..20);
+                let file = self.random.random_range(0..10);
                 let lines = self.random.random_range(5..60);
                 let text: String =
                     (0..lines).map(|_| format!("{:016x}\n", self.random.random::<u64>())).collect();

@@ -25,14 +25,16 @@ impl Tensor {
 
     /// Replaces about one value in `one_in` by a neighbouring number.
     pub fn change(&mut self, seed: u64, one_in: usize) {
-        let (mut random, count) = (SmallRng::seed_from_u64(seed), self.bytes.len() / 2);
+        let mut random = SmallRng::seed_from_u64(seed);
+        let count = self.bytes.len() / 2;
         (0..count / one_in).for_each(|_| self.bytes[2 * random.random_range(0..count)] ^= 1);
     }
 }
 
 /// Writes the tensors in order. `note` goes into the metadata, and so moves all tensors.
 pub fn write(path: &Path, note: &str, tensors: &[Tensor]) {
-    let (mut header, mut data) = (json!({ "__metadata__": { "note": note } }), Vec::new());
+    let mut header = json!({ "__metadata__": { "note": note } });
+    let mut data = Vec::new();
     for Tensor { name, bytes } in tensors {
         let offsets = [data.len(), data.len() + bytes.len()];
         header[name] = json!({ "dtype": "BF16", "shape": [bytes.len() / 2], "data_offsets": offsets });

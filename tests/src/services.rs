@@ -164,7 +164,8 @@ pub fn seaweedfs_program() -> Option<PathBuf> {
         return Some("weed".into());
     }
     let home = target()?.join("seaweedfs");
-    let (program, mut install) = (home.join("bin/weed"), Command::new("micromamba"));
+    let program = home.join("bin/weed");
+    let mut install = Command::new("micromamba");
     install.args(["create", "--quiet", "--yes", "-c", "conda-forge", "seaweedfs", "--prefix"]).arg(&home);
     if !program.is_file() && !succeeds(&mut install) {
         skip("SeaweedFS is not installed, and micromamba could not install it");
@@ -253,7 +254,8 @@ pub fn nginx(root: &Path, scratch: &Path, directives: &str) -> Option<Service> {
     let program = debian_program("nginx")?;
     let dir = scratch.join("nginx");
     fs::create_dir_all(&dir).expect("a folder for nginx");
-    let (root, dir) = (root.display().to_string(), dir.display().to_string());
+    let root = root.display().to_string();
+    let dir = dir.display().to_string();
     Some(Service::start(|port| {
         let user = if rustix::process::geteuid().is_root() { "user root;\n" } else { "" };
         let config = format!(

@@ -41,8 +41,8 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         return Ok(());
     };
     namespace.ip(&["link", "set", "lo", "up"])?;
-    let (scratch, (shards, rounds)) =
-        (tempfile::tempdir_in("/dev/shm")?, if quick { (8, 1) } else { (16, 5) });
+    let scratch = tempfile::tempdir_in("/dev/shm")?;
+    let (shards, rounds) = if quick { (8, 1) } else { (16, 5) };
     let model = Model::make(python, scratch.path(), shards)?;
     report.note(format!(
         "{shards} shards of 128 MiB in a tmpfs; medians of {rounds}; all hosts share this machine"

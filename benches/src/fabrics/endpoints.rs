@@ -83,7 +83,8 @@ impl Pair {
         }
         while self.outstanding < READS {
             let buffer = self.pool.take().expect("more buffers than reads");
-            let (tag, blob) = (self.next, BlobId::from_bytes([0; 32]));
+            let tag = self.next;
+            let blob = BlobId::from_bytes([0; 32]);
             self.next += 1;
             self.outstanding += 1;
             let read = Read {
@@ -122,9 +123,12 @@ fn copy_rate(segment: usize, seconds: f64) -> f64 {
     let sources: Vec<Vec<u8>> = (0..64u8).map(|fill| vec![fill; BUFFER_BYTES]).collect();
     let mut targets = vec![vec![0u8; BUFFER_BYTES]; 64];
     let mut frames = vec![vec![0u8; segment]; BURST];
-    let (started, mut bytes, mut iteration) = (Instant::now(), 0u64, 0);
+    let started = Instant::now();
+    let mut bytes = 0u64;
+    let mut iteration = 0;
     while started.elapsed().as_secs_f64() < seconds {
-        let (source, target) = (&sources[iteration % 64], &mut targets[iteration % 64]);
+        let source = &sources[iteration % 64];
+        let target = &mut targets[iteration % 64];
         iteration += 1;
         for (from, to) in source.chunks_exact(segment * BURST).zip(target.chunks_exact_mut(segment * BURST)) {
             let mut sums = [0; BURST];
@@ -154,7 +158,8 @@ fn rate(datagram: usize, lossless: bool, protection: Protection, seconds: f64) -
     while pair.bytes < 64 << 20 {
         pair.step();
     }
-    let (bytes, started) = (pair.bytes, Instant::now());
+    let bytes = pair.bytes;
+    let started = Instant::now();
     while started.elapsed().as_secs_f64() < seconds {
         for _ in 0..64 {
             pair.step();

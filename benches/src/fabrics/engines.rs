@@ -33,8 +33,10 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
     };
     let bytes: u64 = 4 << 30;
     let gbit_per_s = |seconds: f64| bytes as f64 * 8e-9 / seconds;
-    let (region, mut target) = (Arc::new(Region::new(COLD)), Target::new(COLD)?);
-    let (mut ours, mut theirs) = (Vec::new(), ENGINES.map(|_| Vec::new()));
+    let region = Arc::new(Region::new(COLD));
+    let mut target = Target::new(COLD)?;
+    let mut ours = Vec::new();
+    let mut theirs = ENGINES.map(|_| Vec::new());
     for _ in 0..rounds {
         let (mut server, mut reader) = tcp::pair(&region, Side::loopback(), Side::loopback())?;
         let seconds =

@@ -31,7 +31,10 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
         packets::pair(port()?, port()?, &region, Protection::Trusted, DATAGRAM_BYTES)?;
     let live = reader.local();
     let stop = AtomicBool::new(false);
-    let (mut at_closed, mut at_live, mut ratios, mut sent) = (Vec::new(), Vec::new(), Vec::new(), 0);
+    let mut at_closed = Vec::new();
+    let mut at_live = Vec::new();
+    let mut ratios = Vec::new();
+    let mut sent = 0;
     thread::scope(|scope| {
         scope.spawn(|| region::serve_until(&mut server, &stop));
         let mut measure = || -> anyhow::Result<()> {
@@ -51,7 +54,8 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
                 })
             };
             for _ in 0..rounds {
-                let (quiet, loud) = (rate_under_flood(closed)?, rate_under_flood(live)?);
+                let quiet = rate_under_flood(closed)?;
+                let loud = rate_under_flood(live)?;
                 at_closed.push(quiet);
                 at_live.push(loud);
                 ratios.push(loud / quiet);

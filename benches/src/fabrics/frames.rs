@@ -59,7 +59,8 @@ fn data(protection: Protection, datagram: usize) -> (f64, f64) {
     let mut frames = vec![vec![0u8; datagram]; BATCH];
     let mut destination = vec![0u8; payload.len()];
     let fields = Data { slot: 1, segment: 2, read: 3, len: 1 << 20, credit: 5, echo: 6, held: 7 };
-    let (mut seal, mut open) = (u128::MAX, u128::MAX);
+    let mut seal = u128::MAX;
+    let mut open = u128::MAX;
     // Take the fastest batch, to exclude other load on the machine.
     for _ in 0..(1 << 23) / datagram {
         let start = Instant::now();
@@ -83,7 +84,8 @@ fn control(protection: Protection) -> (f64, f64) {
     let (mut from, mut to) = pair(protection);
     let mut frames = vec![vec![0u8; 200]; BATCH];
     let credit = Message::Credit(Credit { slot: 1, read: 2, number: 3, stamp: 4, first: 5, mask: 6 });
-    let (mut seal, mut open) = (u128::MAX, u128::MAX);
+    let mut seal = u128::MAX;
+    let mut open = u128::MAX;
     for _ in 0..2_000 {
         let start = Instant::now();
         let mut len = 0;

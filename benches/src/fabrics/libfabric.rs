@@ -25,7 +25,8 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         build_plugin("libfabric", "libfabric")?;
     }
     let dir = tempfile::tempdir()?;
-    let (source, program) = (dir.path().join("fi_read.c"), dir.path().join("fi_read"));
+    let source = dir.path().join("fi_read.c");
+    let program = dir.path().join("fi_read");
     std::fs::write(&source, include_str!("fi_read.c"))?;
     let compiled =
         Command::new("cc").arg("-O2").arg(&source).args(["-lfabric", "-o"]).arg(&program).status()?;
@@ -45,7 +46,8 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let device = Device::open(&plugin, &port, PORT_OPTIONS)?;
         let mut target = Target::new(COLD)?;
         let (mut serving, mut reading) = pair(&device, &device.addresses()[0], &target)?;
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..rounds {
             let sizes = [pieces, COLD.pieces as u64, COLD.window as u64].map(|size| size.to_string());
             let bare = Command::new(&program).args([provider, domain]).args(sizes).output()?;

@@ -52,11 +52,14 @@ pub(super) fn pair<P: Port>(
             EndpointOptions { seed, stall_timeout: Duration::from_secs(10), ..EndpointOptions::default() };
         PacketFabric::new(port, Box::new(InlineSource::new(region.clone())), options)
     };
-    let (mut serving, mut reading) = (fabric(serving, 1)?, fabric(reading, 2)?);
-    let (to_serving, to_reading) = (serving.local(), reading.local());
+    let mut serving = fabric(serving, 1)?;
+    let mut reading = fabric(reading, 2)?;
+    let to_serving = serving.local();
+    let to_reading = reading.local();
     serving.add_path(path(Role::Accepter, to_reading, protection, datagram_bytes))?;
     reading.add_path(path(Role::Dialler, to_serving, protection, datagram_bytes))?;
-    let (mut done, mut proven) = (Vec::new(), 0);
+    let mut done = Vec::new();
+    let mut proven = 0;
     let started = Instant::now();
     while proven < 2 {
         serving.poll(Instant::now(), &mut done);

@@ -47,13 +47,15 @@ pub fn between<P: Port>(
     }
     let stop = AtomicBool::new(false);
     // Fault the memory in before timing starts.
-    let (mut from, mut into) = (Cold::new()?, Cold::new()?);
+    let mut from = Cold::new()?;
+    let mut into = Cold::new()?;
     thread::scope(|scope| {
         let receiving = scope.spawn(|| receive(receiver, &mut into, &stop));
         let sent = send(sender, to, &mut from, datagram_bytes, duration);
         thread::sleep(Duration::from_millis(20));
         stop.store(true, Ordering::Relaxed);
-        let (sent, received) = (sent?, receiving.join().expect("the thread does not panic")?);
+        let sent = sent?;
+        let received = receiving.join().expect("the thread does not panic")?;
         let bits = (received * datagram_bytes as u64) as f64 * 8.0;
         Ok(Rate {
             gbit_per_s: bits / duration.as_secs_f64() / 1e9,

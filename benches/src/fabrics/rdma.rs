@@ -154,11 +154,10 @@ pub(super) fn pair(
         let options = RdmaOptions { stall_timeout: Duration::from_secs(10), ..RdmaOptions::default() };
         Ok(Rdma::new(device.create_completion_queue(2)?, Box::new(supply), options)?)
     };
-    let (mut serving, mut reading) = (fabric()?, fabric()?);
-    let (ours, theirs) = (
-        device.create_queue_pair(serving.verbs().queue(), 1)?,
-        device.create_queue_pair(reading.verbs().queue(), 2)?,
-    );
+    let mut serving = fabric()?;
+    let mut reading = fabric()?;
+    let ours = device.create_queue_pair(serving.verbs().queue(), 1)?;
+    let theirs = device.create_queue_pair(reading.verbs().queue(), 2)?;
     let end = |end: &ConnectionInfo| ConnectionInfo { gid: address.gid, ..*end };
     ours.connect(address.gid_index, &end(theirs.connection_info()))?;
     theirs.connect(address.gid_index, &end(ours.connection_info()))?;
@@ -167,7 +166,9 @@ pub(super) fn pair(
         let path = NewPath { id: PATH, peer: NodeId::from_bytes([1; 32]), qp, is_initiator: begins };
         fabric.add_path(Instant::now(), path)?;
     }
-    let (mut done, mut proven, started) = (Vec::new(), 0, Instant::now());
+    let mut done = Vec::new();
+    let mut proven = 0;
+    let started = Instant::now();
     while proven < 2 {
         serving.poll(Instant::now(), &mut done);
         reading.poll(Instant::now(), &mut done);
@@ -223,7 +224,9 @@ fn region_to_region(
     let device = Device::open(plugin, &address.port, PORT_OPTIONS)?;
     let mut target = Target::new(COLD)?;
     let (mut serving, mut reading) = pair(&device, address, &target)?;
-    let (mut ours, mut theirs, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
+    let mut ratios = Vec::new();
     for _ in 0..rounds {
         let baseline = perftest(address, pieces)?;
         let seconds = between_threads(&mut serving, &mut reading, &[PATH], pieces << 20, &mut target)?;
@@ -232,7 +235,8 @@ fn region_to_region(
         ours.push(rate);
         theirs.push(baseline);
     }
-    let (rate, baseline) = (super::median(ours), super::median(theirs));
+    let rate = super::median(ours);
+    let baseline = super::median(theirs);
     let against = format!("ib_read_bw, messages of 1 MiB, {baseline:.1} MiB/s");
     report.ratio(
         name,

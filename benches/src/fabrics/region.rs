@@ -136,7 +136,8 @@ impl Target {
 
 /// Serves until `stop`.
 pub(super) fn serve_until(fabric: &mut dyn Fabric, stop: &AtomicBool) {
-    let (mut completions, mut idle) = (Vec::new(), Idle::default());
+    let mut completions = Vec::new();
+    let mut idle = Idle::default();
     while !stop.load(Ordering::Relaxed) {
         let now = Instant::now();
         let work = fabric.poll(now, &mut completions);
@@ -180,8 +181,10 @@ pub(super) fn read_all(
 ) -> anyhow::Result<f64> {
     let Extent { pieces: region_pieces, window } = target.extent;
     let pieces = bytes / BUFFER_BYTES as u64;
-    let (mut next, mut done) = (0u64, 0u64);
-    let (mut completions, mut idle) = (Vec::with_capacity(64), Idle::default());
+    let mut next = 0u64;
+    let mut done = 0u64;
+    let mut completions = Vec::with_capacity(64);
+    let mut idle = Idle::default();
     let mut filled_tags = VecDeque::with_capacity(region_pieces + 1);
     let started = Instant::now();
     let mut last_progress = started;

@@ -124,16 +124,20 @@ fn measure_link(
         return Ok(());
     }
     let bytes: u64 = if quick { 1 << 30 } else { 4 << 30 };
-    let (cold, warm) = (Arc::new(Region::new(COLD)), Arc::new(Region::new(WARM)));
-    let (mut target, mut warm_target) = (Target::new(COLD)?, Target::new(WARM)?);
+    let cold = Arc::new(Region::new(COLD));
+    let warm = Arc::new(Region::new(WARM));
+    let mut target = Target::new(COLD)?;
+    let mut warm_target = Target::new(WARM)?;
     // Find the write size with which iperf3 is faster here.
     let iperf3 = |write_bytes| tools::iperf3([a.location(), b.location()], write_bytes, 1);
-    let (mut small, mut large) = (Vec::new(), Vec::new());
+    let mut small = Vec::new();
+    let mut large = Vec::new();
     for _ in 0..3 {
         small.push(iperf3(None)?);
         large.push(iperf3(Some("1M"))?);
     }
-    let (small, large) = (median(small), median(large));
+    let small = median(small);
+    let large = median(large);
     let write_bytes = (large > small).then_some("1M");
     let against = |baseline: &[f64]| {
         let rate = median(baseline.to_vec());
@@ -160,7 +164,8 @@ fn measure_link(
             Ok::<_, anyhow::Error>(())
         };
         for size in &sizes {
-            let (mut from, mut to) = (packets::udp(a)?, packets::udp(b)?);
+            let mut from = packets::udp(a)?;
+            let mut to = packets::udp(b)?;
             let rate = port_loop::between(&mut from, &mut to, *size, Duration::from_secs(1))?;
             let name = "cold data copied in and out";
             record(

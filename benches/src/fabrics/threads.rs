@@ -46,7 +46,9 @@ fn through_a_ring(items: u64) -> anyhow::Result<f64> {
     let started = Instant::now();
     let sum = thread::scope(|scope| {
         let consuming = scope.spawn(move || {
-            let (mut sum, mut received, mut popped) = (0u64, 0, Vec::with_capacity(BATCH));
+            let mut sum = 0u64;
+            let mut received = 0;
+            let mut popped = Vec::with_capacity(BATCH);
             while received < items {
                 if consumer.pop_batch(&mut popped, BATCH) == 0 {
                     let is_ready = || !consumer.is_empty() || consumer.is_abandoned();

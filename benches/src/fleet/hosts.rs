@@ -60,9 +60,11 @@ pub struct Run {
 impl Run {
     /// Measures the time of `work`, and the load of the machine.
     pub fn of(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Self> {
-        let ((busy_before, all_before), started) = (processor_ticks()?, Instant::now());
+        let (busy_before, all_before) = processor_ticks()?;
+        let started = Instant::now();
         work()?;
-        let (seconds, (busy, all)) = (started.elapsed().as_secs_f64(), processor_ticks()?);
+        let seconds = started.elapsed().as_secs_f64();
+        let (busy, all) = processor_ticks()?;
         let busy_percent = 100.0 * (busy - busy_before) as f64 / (all - all_before).max(1) as f64;
         Ok(Self { seconds, busy_percent, ..Self::default() })
     }

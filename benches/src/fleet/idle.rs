@@ -22,7 +22,9 @@ pub(super) fn measure(report: &mut Report) -> anyhow::Result<()> {
     if !report.is_selected("idle node") {
         return Ok(());
     }
-    let ([few, many], small, large) = (NODES, mean_cost(NODES[0])?, mean_cost(NODES[1])?);
+    let [few, many] = NODES;
+    let small = mean_cost(NODES[0])?;
+    let large = mean_cost(NODES[1])?;
     for (index, (quantity, unit)) in QUANTITIES.into_iter().enumerate() {
         report.info(&format!("idle node of {few}: {quantity}"), small[index], unit);
         report.info(&format!("idle node of {many}: {quantity}"), large[index], unit);

@@ -106,7 +106,8 @@ fn compare_with_simulator(report: &mut Report, name: &str, setting: Setting, run
         "×",
     );
     let ratio = simulated_s / median_of(runs, |run| run.seconds);
-    let (row, error_percent) = (format!("{name}: error of the simulator"), 100.0 * (ratio - 1.0).abs());
+    let row = format!("{name}: error of the simulator");
+    let error_percent = 100.0 * (ratio - 1.0).abs();
     if median_of(runs, |run| run.busy_percent) < MAX_BUSY_PERCENT && setting != QUICK {
         report.at_most(&row, error_percent, "%", 15.0, 5.0);
     } else {

@@ -58,8 +58,9 @@ impl<'a> Fleet<'a> {
 
     /// Puts a new file on the seed, and gets it on all other nodes.
     pub fn get_from_seed(&self, number: u64) -> anyhow::Result<Run> {
-        let (file, name, seed) =
-            (self.hosts.new_file("file", number), format!("file:{number}"), &self.cluster.nodes[0]);
+        let file = self.hosts.new_file("file", number);
+        let name = format!("file:{number}");
+        let seed = &self.cluster.nodes[0];
         seed.ok(&["put", text(&file)?, "--name", &name]);
         let before = seed.counter("fabric_sent_bytes_total");
         let run = self.get(&name, &self.cluster.nodes[1..], &file)?;
@@ -68,8 +69,11 @@ impl<'a> Fleet<'a> {
 
     /// Gets a new file from nginx on all nodes.
     pub fn get_from_web(&self, number: u64) -> anyhow::Result<Run> {
-        let (name, scratch, host) = (format!("web{number}"), Hosts::scratch()?, self.hosts.of_server());
-        let (file, log) = (self.hosts.new_file(&name, u64::MAX - number), scratch.path().join("sent"));
+        let name = format!("web{number}");
+        let scratch = Hosts::scratch()?;
+        let host = self.hosts.of_server();
+        let file = self.hosts.new_file(&name, u64::MAX - number);
+        let log = scratch.path().join("sent");
         let address = SocketAddr::from((host.v4, 8080));
         let extra = format!(
             "log_format sent '$body_bytes_sent'; server {{ listen {address} default_server; root {}; access_log {} sent; }}",
@@ -96,7 +100,8 @@ impl<'a> Fleet<'a> {
                 .map(|node| node.log().matches("a member is down").count())
                 .sum::<usize>()
         };
-        let (copy, before) = (|node: &Node| node.dir.join("copy"), deaths());
+        let copy = |node: &Node| node.dir.join("copy");
+        let before = deaths();
         let get = |node: &Node| tools::run(&mut node.command(&["get", source, text(&copy(node))?]));
         let run = Run::of(|| {
             std::thread::scope(|scope| {

@@ -65,7 +65,9 @@ impl Drop for Peer {
 
 /// Distributes a file from the first host to all others.
 pub fn distribute(hosts: &Hosts) -> anyhow::Result<Run> {
-    let (scratch, ends, file) = (Hosts::scratch()?, hosts.of_nodes(), hosts.new_file("file", 0));
+    let scratch = Hosts::scratch()?;
+    let ends = hosts.of_nodes();
+    let file = hosts.new_file("file", 0);
     let dirs: Vec<_> = (0..ends.len()).map(|index| scratch.path().join(index.to_string())).collect();
     dirs.iter().try_for_each(fs::create_dir)?;
     fs::hard_link(&file, dirs[0].join("file"))?;

@@ -27,8 +27,8 @@ pub(super) struct ModelFile {
 
 /// Creates `count` files of `bytes` each under `root`, and the hub's API responses for them.
 pub(super) fn make(root: &Path, count: u64, bytes: u64) -> anyhow::Result<Vec<ModelFile>> {
-    let (api_dir, folder) =
-        (root.join("api/models").join(MODEL), root.join(MODEL).join("resolve").join(COMMIT));
+    let api_dir = root.join("api/models").join(MODEL);
+    let folder = root.join(MODEL).join("resolve").join(COMMIT);
     for folder in [&api_dir.join("revision"), &api_dir.join("tree"), &folder] {
         fs::create_dir_all(folder)?;
     }
@@ -70,8 +70,10 @@ pub(super) fn serve(scratch: &Path, root: &Path, files: &[ModelFile]) -> anyhow:
 
 /// The id of a file's content, and its SHA-256.
 pub fn hashes(path: &Path) -> anyhow::Result<(BlobId, String)> {
-    let (mut file, mut buffer) = (File::open(path)?, PageBuffer::new(1 << 20));
-    let (mut blake3, mut sha256) = (blake3::Hasher::new(), Context::new(&SHA256));
+    let mut file = File::open(path)?;
+    let mut buffer = PageBuffer::new(1 << 20);
+    let mut blake3 = blake3::Hasher::new();
+    let mut sha256 = Context::new(&SHA256);
     loop {
         let read = file.read(&mut buffer)?;
         if read == 0 {

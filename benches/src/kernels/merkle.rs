@@ -71,7 +71,8 @@ fn merge(report: &mut Report, sampling: Sampling, name: &str, count: u64) -> any
         builder.finish()
     };
     let outboard = build();
-    let (id, values): (BlobId, Vec<[u8; 32]>) = (outboard.id(), outboard.values().to_vec());
+    let id: BlobId = outboard.id();
+    let values: Vec<[u8; 32]> = outboard.values().to_vec();
     anyhow::ensure!(Outboard::from_values(id, size_bytes, values.clone()).is_ok(), "values give their id");
     let piece = vec![3u8; PIECE_BYTES as usize];
     let mut calls: Vec<Call<'_>> = vec![

@@ -89,7 +89,8 @@ pub(crate) struct Buffers {
 
 impl Buffers {
     fn new() -> Self {
-        let (mut a, mut b) = (PageBuffer::new(LARGEST), PageBuffer::new(LARGEST));
+        let mut a = PageBuffer::new(LARGEST);
+        let mut b = PageBuffer::new(LARGEST);
         rand::rngs::SmallRng::seed_from_u64(1).fill_bytes(&mut a);
         b.copy_from_slice(&a);
         b.iter_mut().skip(40_000).step_by(64 * KIB).for_each(|byte| *byte ^= 0x55);
@@ -115,7 +116,8 @@ fn every_kernel(
     if !report.is_selected(&name) {
         return;
     }
-    let (a, b) = (&buffers.a[..size], &buffers.b[..size]);
+    let a = &buffers.a[..size];
+    let b = &buffers.b[..size];
     let out = std::cell::RefCell::new(&mut buffers.out[..size]);
     let lines = std::cell::RefCell::new(vec![0; velo_simd::line_words(size)]);
     let pages = std::cell::RefCell::new(vec![0; velo_simd::page_words(size)]);
@@ -230,7 +232,9 @@ fn small_calls(report: &mut Report, sampling: Sampling, kernels: Kernels, buffer
     if !report.is_selected("ns a call, 1 KiB") {
         return;
     }
-    let (a, b, out) = (&buffers.a[..KIB], &buffers.b[..KIB], &mut buffers.out[..KIB]);
+    let a = &buffers.a[..KIB];
+    let b = &buffers.b[..KIB];
+    let out = &mut buffers.out[..KIB];
     let times = sampling.race(&mut [
         ("XOR", Box::new(|| kernels.xor_into(out, black_box(a), b))),
         (
@@ -288,7 +292,8 @@ fn against_limits(report: &mut Report, sampling: Sampling, kernels: Kernels, buf
         if !report.is_selected(&row) {
             continue;
         }
-        let (a, b) = (&buffers.a[..size], &buffers.b[..size]);
+        let a = &buffers.a[..size];
+        let b = &buffers.b[..size];
         let out = std::cell::RefCell::new(&mut buffers.out[..size]);
         let lines = std::cell::RefCell::new(vec![0; velo_simd::line_words(size)]);
         let times = sampling.race(&mut [
@@ -312,7 +317,8 @@ fn against_limits(report: &mut Report, sampling: Sampling, kernels: Kernels, buf
             Thresholds::new(5.0, 10.0),
         );
     }
-    let (a, b) = (&buffers.a[..], &buffers.b[..]);
+    let a = &buffers.a[..];
+    let b = &buffers.b[..];
     let out = std::cell::RefCell::new(&mut buffers.out[..]);
     if report.is_selected("XOR with bitmap against memory, 256 MiB") {
         let mut lines = vec![0; velo_simd::line_words(LARGEST)];

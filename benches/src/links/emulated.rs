@@ -55,7 +55,8 @@ impl Run<'_> {
         }
         let (bytes, thresholds) =
             if self.quick { (50_000_000, Thresholds::NONE) } else { (400_000_000, thresholds) };
-        let (wan, source) = (Wan::new(2, Link { loss, ..LINK })?, self.source(bytes));
+        let wan = Wan::new(2, Link { loss, ..LINK })?;
+        let source = self.source(bytes);
         let seconds = median(self.repeat(|| self.timed_get(&wan, &source))?);
         let against = match tcp_flow::goodput(&wan, "bbr", Duration::from_secs_f64(seconds)) {
             Ok(mbit) => format!("the link; TCP with BBR {:.2}, one run", mbit / MBIT),
@@ -70,7 +71,8 @@ impl Run<'_> {
     fn round_trips(&self, report: &mut Report) -> anyhow::Result<()> {
         let name = "first 100 kB from another zone";
         if report.is_selected(name) {
-            let (wan, source) = (Wan::new(2, LINK)?, self.source(100_000));
+            let wan = Wan::new(2, LINK)?;
+            let source = self.source(100_000);
             let seconds = median(self.repeat(|| self.timed_get(&wan, &source))?);
             report.at_most(name, seconds / (2 * LINK.delay).as_secs_f64(), "RTT", 5.0, 3.0);
         }
@@ -89,7 +91,8 @@ impl Run<'_> {
             // A new namespace has no cached TCP metrics.
             let wan = Wan::new(2, LINK)?;
             let cluster = self.cluster(&wan, &source)?;
-            let (node, dest) = (&cluster.nodes[1], cluster.path("dest"));
+            let node = &cluster.nodes[1];
+            let dest = cluster.path("dest");
             let mut get = node
                 .command(&["get", "--priority", priority, NAME, text(&dest)?])
                 .stderr(Stdio::null())
@@ -104,7 +107,8 @@ impl Run<'_> {
             Ok((tcp?, received as f64 * 8e-6 / seconds as f64))
         })?;
         let (tcp, velo) = runs.into_iter().unzip();
-        let (tcp, against) = (median(tcp), format!("the link; Velo has {:.2}", median(velo) / MBIT));
+        let tcp = median(tcp);
+        let against = format!("the link; Velo has {:.2}", median(velo) / MBIT);
         report.ratio(&name, (tcp, "Mbit/s"), against, tcp / MBIT, thresholds);
         Ok(())
     }
@@ -135,7 +139,8 @@ impl Run<'_> {
     /// Returns the seconds of the first `velo get` of a new node.
     fn timed_get(&self, wan: &Wan, source: &Path) -> anyhow::Result<f64> {
         let cluster = self.cluster(wan, source)?;
-        let (dest, started) = (cluster.path("dest"), Instant::now());
+        let dest = cluster.path("dest");
+        let started = Instant::now();
         cluster.nodes[1].ok(&["get", NAME, text(&dest)?]);
         let seconds = started.elapsed().as_secs_f64();
         ensure!(content::same_file(source, &dest), "the copy differs");

@@ -30,7 +30,8 @@ fn processor_time(report: &mut Report, scratch: &Path, quick: bool) -> anyhow::R
         return Ok(());
     }
     let (bytes, count) = if quick { (256 << 20, 3) } else { (1 << 30, 5) };
-    let (source, dest) = (scratch.join("source"), &scratch.join("dest"));
+    let source = scratch.join("source");
+    let dest = &scratch.join("dest");
     content::random_file(&source, 1, bytes);
     let clusters = ["udp", "tcp"].map(|fabric| {
         let settings =
@@ -70,7 +71,8 @@ fn simulated(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         if quick { (2, Thresholds::NONE) } else { (30, Thresholds::new(0.85, 0.92)) };
     let outcome = long_path(1, gigabytes * 1_000_000_000, RATE, Duration::from_millis(150)).run();
     ensure!(outcome.complete, "{outcome:?}");
-    let (goodput, against) = (outcome.goodput(), format!("the link; {gigabytes} GB"));
+    let goodput = outcome.goodput();
+    let against = format!("the link; {gigabytes} GB");
     report.ratio(NAME, (goodput * 8e-9, "Gbit/s"), against, goodput / RATE as f64, thresholds);
     Ok(())
 }

@@ -16,7 +16,8 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn goodput(wan: &Wan, algorithm: &str, duration: Duration) -> anyhow::Result<f64> {
     let listener = wan.ends[0].run(|| TcpListener::bind((wan.ends[0].v4, 0)))?;
     set_tcp_congestion(&listener, algorithm).with_context(|| format!("the kernel lacks {algorithm}"))?;
-    let (address, started) = (listener.local_addr()?, Instant::now());
+    let address = listener.local_addr()?;
+    let started = Instant::now();
     let mut receiver = wan.ends[1].run(|| TcpStream::connect(address))?;
     let (mut sender, _) = listener.accept()?;
     receiver.set_read_timeout(Some(IO_TIMEOUT))?;
@@ -27,7 +28,8 @@ pub(super) fn goodput(wan: &Wan, algorithm: &str, duration: Duration) -> anyhow:
             sender.write_all(&[0; 1 << 16])?;
         }
     });
-    let (mut buffer, mut bytes) = (vec![0; 1 << 20], 0);
+    let mut buffer = vec![0; 1 << 20];
+    let mut bytes = 0;
     while started.elapsed() < duration {
         bytes += receiver.read(&mut buffer)?;
     }

@@ -53,8 +53,8 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             python.filter(|python| add_torch(python)).context("torch and Mooncake cannot be installed")?
         }
     };
-    let (scratch, (size, rounds)) =
-        (tempfile::tempdir()?, if quick { (512u64 << 20, 1) } else { (4 << 30, 5) });
+    let scratch = tempfile::tempdir()?;
+    let (size, rounds) = if quick { (512u64 << 20, 1) } else { (4 << 30, 5) };
     let mut run = Run { python, source: scratch.path().join("model.safetensors"), bytes: size, rounds };
     run.python_seconds(None, &["make", text(&run.source)?, &size.to_string()])?;
     run.bytes = run.source.metadata()?.len();
@@ -109,7 +109,8 @@ impl Run {
             anyhow::Ok((before, seconds, [state(0)?, state(1)?]))
         })??;
         pair.clear();
-        let (gb, workload) = (self.bytes as f64 / 1e9, Workload { bytes: self.bytes, files: 1, seconds });
+        let gb = self.bytes as f64 / 1e9;
+        let workload = Workload { bytes: self.bytes, files: 1, seconds };
         let stages = (0..2).flat_map(|side| Ceiling::new(&before[side].0, &after[side].0, workload).stages);
         let increase = |side: usize, name: &str| {
             let [before, after] =
@@ -136,7 +137,9 @@ impl Run {
         let label = format!("{} with its store in a tmpfs", String::from_utf8_lossy(&version).trim());
         let baseline =
             self.pair(&Settings { executable, within: Some("/dev/shm".into()), ..tcp(trusted) })?;
-        let (tiers, mut ours, mut theirs) = (self.tiers(tcp(trusted))?, Vec::new(), Vec::new());
+        let tiers = self.tiers(tcp(trusted))?;
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         for _ in 0..self.rounds {
             ours.push(self.transfer(&tiers)?);
             theirs.push(self.transfer(&baseline)?);
@@ -194,7 +197,8 @@ impl Run {
 
     fn torch_rows(&self, report: &mut Report) -> anyhow::Result<()> {
         let tiers = self.tiers(tcp(true))?;
-        let (reader, id) = (&tiers.cluster.nodes[1], tiers.id.to_string());
+        let reader = &tiers.cluster.nodes[1];
+        let id = tiers.id.to_string();
         let mut server = self
             .program(None, &["serve", text(&self.source)?])
             .stdin(Stdio::piped())

@@ -38,7 +38,8 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     touched.shuffle(&mut StdRng::seed_from_u64(1));
     touched.truncate(touched.len() * 3 / 100);
 
-    let (mut first, mut all) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut all = Vec::new();
     for _ in 0..count {
         evict_files(&cluster);
         let socket = node.dir.join("uffd.sock");
@@ -67,7 +68,8 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 }
 
 fn is_same(guest: &Guest, memory: &Path, size: u64) -> anyhow::Result<bool> {
-    let (file, mut buffer) = (File::open(memory)?, vec![0; MIB as usize]);
+    let file = File::open(memory)?;
+    let mut buffer = vec![0; MIB as usize];
     for at in (0..size).step_by(MIB as usize) {
         file.read_exact_at(&mut buffer, at)?;
         if guest.read(at as usize, MIB as usize) != buffer {

@@ -27,7 +27,9 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     }
     let extra = "[repositories]\nlisten = \"127.0.0.1:0\"\n".to_owned();
     let cluster = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
-    let (node, scratch, origin) = (&cluster.nodes[0], cluster.scratch.path(), cluster.path("ci.git"));
+    let node = &cluster.nodes[0];
+    let scratch = cluster.scratch.path();
+    let origin = cluster.path("ci.git");
     if let Ok(source) = std::env::var("BENCH_REPOSITORY") {
         git(Path::new("."), &["clone", "--quiet", "--bare", &source, text(&origin)?]);
     } else {
@@ -44,14 +46,16 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     report.info("CI: packs of the repository", pack_bytes(&origin)? as f64 / 1e6, "MB");
     node.ok(&["repo", "add", text(&origin)?, "--name", "ci"]);
     let forge = Forge::start(scratch);
-    let (baseline, velo) =
-        (format!("{}/ci.git", forge.url), format!("http://{}/ci.git", node.git().context("a Git port")?));
+    let baseline = format!("{}/ci.git", forge.url);
+    let velo = format!("http://{}/ci.git", node.git().context("a Git port")?);
     for (name, option) in [(FULL, "--no-single-branch"), (SHALLOW, "--depth=1")] {
         if !report.is_selected(name) {
             continue;
         }
-        let (baseline_s, before) = (clone_all(scratch, &baseline, option)?, server_seconds(node)?);
-        let (velo_s, cpu_s) = (clone_all(scratch, &velo, option)?, server_seconds(node)? - before);
+        let baseline_s = clone_all(scratch, &baseline, option)?;
+        let before = server_seconds(node)?;
+        let velo_s = clone_all(scratch, &velo, option)?;
+        let cpu_s = server_seconds(node)? - before;
         let baseline_cpu_s = std::mem::take(&mut forge.state.lock().cpu_seconds);
         let against = format!("git http-backend: {baseline_cpu_s:.2} s");
         report.ratio(
@@ -100,7 +104,9 @@ fn work_trees(report: &mut Report, node: &Node, scratch: &Path, url: &str) -> an
             node.command(&["get", "--delete", &format!("repo://ci@HEAD~{age}")]).arg(scratch.join("tree")),
         )
     };
-    let (first_s, mut next, mut clones) = (get(3)?, Vec::new(), Vec::new());
+    let first_s = get(3)?;
+    let mut next = Vec::new();
+    let mut clones = Vec::new();
     for age in (0..3).rev() {
         next.push(get(age)?);
         clones.push(seconds(git_command(scratch).args([
@@ -122,7 +128,8 @@ fn work_trees(report: &mut Report, node: &Node, scratch: &Path, url: &str) -> an
         "tree",
         "clone0",
     ]))?;
-    let (next_s, clone_s) = (median(next), median(clones));
+    let next_s = median(next);
+    let clone_s = median(clones);
     report.info(&format!("{WORK_TREE} by velo get, first commit"), first_s, "s");
     let against = format!("git clone --depth 1: {clone_s:.2} s");
     report.ratio(

@@ -202,7 +202,8 @@ fn file_stem(path: &Path) -> &str {
 /// Adds a repository on the first node, named after its directory. Returns the seconds until all nodes have
 /// it.
 fn replicate(cluster: &Cluster, origin: &Path) -> anyhow::Result<f64> {
-    let (name, started) = (file_stem(origin), Instant::now());
+    let name = file_stem(origin);
+    let started = Instant::now();
     cluster.nodes[0].ok(&["repo", "add", text(origin)?, "--name", name]);
     // A replica's directory appears when it is complete. Running git would distort the time, so the refs are
     // checked afterwards.

@@ -27,8 +27,10 @@ const JOB_INTERVAL: Duration = Duration::from_millis(700);
 /// Even jobs clone the default branch. Odd ones fetch its newest commit by its id, as `actions/checkout` does. Returns
 /// the job's seconds.
 fn job(number: usize, url: &str, origin: &Path, scratch: &Path) -> anyhow::Result<f64> {
-    let (dir, commit) = (tempfile::tempdir_in(scratch)?, git(origin, &["rev-parse", "main"]));
-    let (url, started) = (url.replace("://", &format!("://job:{number}@")), Instant::now());
+    let dir = tempfile::tempdir_in(scratch)?;
+    let commit = git(origin, &["rev-parse", "main"]);
+    let url = url.replace("://", &format!("://job:{number}@"));
+    let started = Instant::now();
     if number.is_multiple_of(2) {
         git(dir.path(), &["clone", "--quiet", "--bare", "--depth=1", &url, "."]);
     } else {
@@ -45,7 +47,8 @@ fn run_jobs(
     author: &mut Author,
     scratch: &Path,
 ) -> anyhow::Result<Vec<f64>> {
-    let (is_done, origin) = (AtomicBool::new(false), &author.dir().to_owned());
+    let is_done = AtomicBool::new(false);
+    let origin = &author.dir().to_owned();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Relaxed) {
@@ -84,9 +87,10 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         environment: vec![("VELO_NODE_ZONE", format!("zone{at}"))],
         ..Settings::default()
     };
-    let (cluster, count) = (Cluster::within_zones(ends, settings), if quick { 6 } else { 100 });
-    let (scratch, mut author) =
-        (cluster.scratch.path(), Author::new(&cluster.path("forge/team/private.git"), 5));
+    let cluster = Cluster::within_zones(ends, settings);
+    let count = if quick { 6 } else { 100 };
+    let scratch = cluster.scratch.path();
+    let mut author = Author::new(&cluster.path("forge/team/private.git"), 5);
     author.write("main", 400);
     let commits = git(author.dir(), &["rev-list", "main"]);
     let refs = commits
@@ -101,7 +105,8 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     gate.state.lock().admitted = (0..=count).map(|number| format!("job:{number}")).collect();
     let url = format!("{}/team/private.git", gate.url);
     cluster.nodes[0].ok(&["repo", "add", &url.replace("://", &format!("://job:{count}@")), "--follow"]);
-    let (mut direct, mut mirrored) = (Vec::new(), Vec::new());
+    let mut direct = Vec::new();
+    let mut mirrored = Vec::new();
     for (end, node) in ends.iter().zip(&cluster.nodes) {
         wait_until("the first copy is everywhere", || {
             node.run(&["repo", "fetch", "team/private"]).status.success()

@@ -52,7 +52,8 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     // The primary's HTTP API is reachable only in its namespace.
     let packed_bytes = || wan.ends[0].run(|| cluster.nodes[0].metric("velo_control_pushed_pack_bytes_total"));
     let packed = packed_bytes();
-    let (mut pushing, mut last) = (Duration::ZERO, Instant::now());
+    let mut pushing = Duration::ZERO;
+    let mut last = Instant::now();
     for number in 0..pushes {
         // Most pushes are small; every twentieth has many commits.
         author.write("main", if number % 20 == 19 { 40 } else { 1 + number % 3 });

@@ -116,7 +116,8 @@ fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) ->
     cluster.nodes.iter().for_each(|node| drop(node.run(&["rm", &id])));
 
     let id = put(&cluster, 2)?;
-    let (victim, slow) = (3, 6);
+    let victim = 3;
+    let slow = 6;
     hub.limit_rate(slow, MBIT / 10)?;
     let started = Instant::now();
     let gets = pull(&cluster, &id)?;
@@ -154,8 +155,8 @@ fn command_in(end: &End, program: &Path) -> Command {
 
 /// Returns the seconds until all nodes have downloaded the first `bytes` from nginx on the seed.
 fn from_nginx(scratch: &Path, hub: &Hub, bytes: u64) -> anyhow::Result<f64> {
-    let (nginx, curl) =
-        (find("nginx").context("nginx is missing")?, find("curl").context("curl is missing")?);
+    let nginx = find("nginx").context("nginx is missing")?;
+    let curl = find("curl").context("curl is missing")?;
     let dir = scratch.display();
     let config = format!(
         "daemon off; user root; worker_processes 1; pid {dir}/pid; error_log {dir}/error.log;\nevents {{ }}\n\

@@ -102,7 +102,9 @@ fn faults(report: &mut Report, seeds: u64) {
     if !report.is_selected(&name) {
         return;
     }
-    let (mut stuck, mut bad, mut over_limit) = (0, 0, 0);
+    let mut stuck = 0;
+    let mut bad = 0;
+    let mut over_limit = 0;
     for seed in 0..seeds {
         let setting = chaos(seed);
         let outcome = World::new(setting.clone()).run(600.0);

@@ -62,10 +62,12 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 /// Writes server log lines, which compress to about a third.
 fn log_lines(path: &Path, bytes: u64) -> anyhow::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
-    let (mut written, mut random) = (0, 1u64);
+    let mut written = 0;
+    let mut random = 1u64;
     while written < bytes {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let (user, took_us) = (random >> 52, random >> 40 & 0xffff);
+        let user = random >> 52;
+        let took_us = random >> 40 & 0xffff;
         let line = format!("{written:012} INFO served request of user-{user} in {took_us} us, status 200\n");
         written += line.len() as u64;
         file.write_all(line.as_bytes())?;

@@ -91,7 +91,8 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let slow = times(&|_, _, path| _ = holder.ok(&["put", path]));
     kill_process(pid, Signal::CONT)?;
     let slow = slow?;
-    let (first, rest) = (slow[0], &slow[1..]);
+    let first = slow[0];
+    let rest = &slow[1..];
     let deadline = CACHE_DEADLINE.as_secs_f64();
     report.at_most(
         "a cache that hangs: what the first lookup takes, less the slowest before",

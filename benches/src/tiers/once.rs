@@ -132,7 +132,8 @@ fn fetch_on_all_nodes(origin: &Origin<'_>, file: &Path, bytes: u64, kill: bool) 
             Ok((get?, dest))
         })
         .collect::<anyhow::Result<_>>()?;
-    let (mut lost, mut before_kill) = (0, 0.0);
+    let mut lost = 0;
+    let mut before_kill = 0.0;
     if kill {
         // Use the nodes' metrics, because a web server logs a response only when it ends.
         let reads = |at: usize| cluster.nodes[at].metric("velo_control_origin_read_bytes_total");

@@ -35,7 +35,8 @@ fn measure_volume(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volum
     cluster.wait_for_members();
     // Both tools read the same file in memory.
     let id = put(&cluster.nodes[0], run.big, &["--in-place", "--name", NAME])?;
-    let (pids, dest) = (pids(&cluster.nodes), volume.path().join("dest"));
+    let pids = pids(&cluster.nodes);
+    let dest = volume.path().join("dest");
     let sync = || tools::run(Command::new("sync").arg(&dest));
     // XFS frees the space of a removed file in the background.
     let empty = || {
@@ -49,7 +50,8 @@ fn measure_volume(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volum
         }
     };
     let by_get = |node: usize, used: &mut Vec<f64>| {
-        let (before, receiver) = (empty()?, &cluster.nodes[node]);
+        let before = empty()?;
+        let receiver = &cluster.nodes[node];
         let timing = timed(&pids, || get(receiver, &dest).and_then(|()| sync()));
         used.push(volume.settle()?.saturating_sub(before) as f64 / run.big_bytes as f64);
         clear(receiver, &id.to_string(), &dest);

@@ -34,7 +34,8 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
     content::random_file(&file, 2, run.big_bytes / RECEIVERS as u64);
     let cluster = cluster(run.scratch, 1 + RECEIVERS, fabric, true);
     let id = put(&cluster.nodes[0], &file, &["--name", NAME])?;
-    let (receivers, pids) = (&cluster.nodes[1..], pids(&cluster.nodes));
+    let receivers = &cluster.nodes[1..];
+    let pids = pids(&cluster.nodes);
     let dest = |at: usize| run.scratch.join(format!("dest-{at}"));
     let by_get = || {
         let timing = timed(&pids, || concurrently(|at| get(&receivers[at], &dest(at))));
@@ -49,7 +50,8 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
     };
     let work: Vec<Contender<'_>> = vec![("velo get", Box::new(by_get)), ("curl", Box::new(by_curl))];
     let medians = rounds(run.rounds, run.big_bytes, work)?;
-    let (ours, theirs) = (medians[0].seconds, medians[1].seconds);
+    let ours = medians[0].seconds;
+    let theirs = medians[1].seconds;
     report.ratio(
         name,
         (ours, "s"),

@@ -38,9 +38,11 @@ fn compare(
     file: &Path,
     server: Option<&tools::Server>,
 ) -> anyhow::Result<()> {
-    let (bytes, dest) = (file.metadata()?.len(), run.scratch.join("dest"));
+    let bytes = file.metadata()?.len();
+    let dest = run.scratch.join("dest");
     let fabrics = [None, Some("tcp"), Some("udp")];
-    let (mut gets, mut curls) = (fabrics.map(|_| Vec::new()), Vec::new());
+    let mut gets = fabrics.map(|_| Vec::new());
+    let mut curls = Vec::new();
     for round in 0..run.rounds {
         for index in (0..fabrics.len()).map(|step| (round + step) % fabrics.len()) {
             let cluster = cluster(run.scratch, 2, fabrics[index], false);
@@ -54,7 +56,8 @@ fn compare(
         }
     }
     let rate = |runs: Vec<Timing>| gb_per_s(bytes, median_run(&runs));
-    let ([ours, tcp, udp], curl) = (gets.map(rate), rate(curls));
+    let [ours, tcp, udp] = gets.map(rate);
+    let curl = rate(curls);
     let against = format!("forced TCP {tcp:.2} GB/s, forced UDP {udp:.2} GB/s");
     report.ratio(name, (ours, "GB/s"), against, ours / tcp.max(udp), Thresholds::new(0.9, 1.0));
     if server.is_some() {

@@ -77,7 +77,8 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
 
 impl Setting {
     fn rows(&self, report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
-        let (name, tls) = (self.name, !self.trusted);
+        let name = self.name;
+        let tls = !self.trusted;
         let server = match tools::nginx(run.scratch, run.source, tls) {
             Ok(server) => server,
             Err(missing) => {
@@ -87,9 +88,11 @@ impl Setting {
         };
         let packets = self.store.map(|_| cluster(run.scratch, 2, Some("udp"), self.trusted));
         let cluster = cluster(run.scratch, 2, self.fabric, self.trusted);
-        let (provider, receiver) = (&cluster.nodes[0], &cluster.nodes[1]);
+        let provider = &cluster.nodes[0];
+        let receiver = &cluster.nodes[1];
         let id = put(provider, run.big, &["--name", NAME])?;
-        let (pids, dest) = (pids(&cluster.nodes), run.scratch.join("dest"));
+        let pids = pids(&cluster.nodes);
+        let dest = run.scratch.join("dest");
         let by_get = || {
             let timing = timed(&pids, || get(receiver, &dest));
             clear(receiver, &id.to_string(), &dest);
@@ -130,8 +133,8 @@ impl Setting {
             rate("udp into the store", medians[2], other, thresholds);
         }
         let per_gb = |cpu_seconds: f64| cpu_seconds * 1e9 / run.big_bytes as f64;
-        let (ours, theirs) =
-            (per_gb(medians[0].cpu_seconds), per_gb(medians[1].cpu_seconds + hash[0].cpu_seconds));
+        let ours = per_gb(medians[0].cpu_seconds);
+        let theirs = per_gb(medians[1].cpu_seconds + hash[0].cpu_seconds);
         report.ratio(
             &format!("{name}, processor time of both sides"),
             (ours, "s/GB"),

@@ -14,7 +14,8 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
         return Ok(());
     }
     let cluster = cluster(run.scratch, 1, None, false);
-    let (node, pids) = (&cluster.nodes[0], pids(&cluster.nodes));
+    let node = &cluster.nodes[0];
+    let pids = pids(&cluster.nodes);
     let by_velo = |extra: &[&str]| {
         let mut id = None;
         let timing = timed(&pids, || put(node, run.big, extra).map(|put| id = Some(put)))?;

@@ -24,12 +24,15 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
             return Ok(());
         }
     };
-    let (pem, dest) = (run.scratch.join("node.pem"), run.scratch.join("dest"));
+    let pem = run.scratch.join("node.pem");
+    let dest = run.scratch.join("dest");
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()])?;
     std::fs::write(&pem, identity.cert.pem() + &identity.signing_key.serialize_pem())?;
-    let (extra, within) = (format!("certificate = \"{}\"\n", text(&pem)?), Some(run.scratch.to_owned()));
+    let extra = format!("certificate = \"{}\"\n", text(&pem)?);
+    let within = Some(run.scratch.to_owned());
     let cluster = Cluster::start_with(1, &Settings { extra, within, ..Settings::default() });
-    let (node, pids) = (&cluster.nodes[0], pids(&cluster.nodes));
+    let node = &cluster.nodes[0];
+    let pids = pids(&cluster.nodes);
     put(node, run.big, &["--name", NAME])?;
     let mut get = Command::new(velo_executable());
     get.env("VELO_ACCESS_TOKEN", node.ok(&["token", "create", "reader", "--read", NAME]))

@@ -17,7 +17,8 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     if !report.is_selected(&name) {
         return Ok(());
     }
-    let (source, dest) = (run.scratch.join("small"), run.scratch.join("dest"));
+    let source = run.scratch.join("small");
+    let dest = run.scratch.join("dest");
     content::many_files(&source, 3, count, 4096);
     let daemon = match tools::rsync_daemon(run.scratch, &source) {
         Ok(daemon) => daemon,
@@ -28,7 +29,8 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     };
     let cluster = cluster(run.scratch, 2, None, true);
     let id = put(&cluster.nodes[0], &source, &["--name", NAME])?;
-    let (receiver, pids) = (&cluster.nodes[1], pids(&cluster.nodes));
+    let receiver = &cluster.nodes[1];
+    let pids = pids(&cluster.nodes);
     let by_get = || {
         let timing = timed(&pids, || get(receiver, &dest));
         clear(receiver, &id.to_string(), &dest);
@@ -41,7 +43,8 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
         ("rsync", Box::new(|| timed_command(&mut rsync, &daemon.pids, &dest))),
     ];
     let medians = rounds(run.rounds, count as u64 * (8 << 10), work)?;
-    let (ours, theirs) = (medians[0].seconds, medians[1].seconds);
+    let ours = medians[0].seconds;
+    let theirs = medians[1].seconds;
     report.ratio(
         &name,
         (ours, "s"),

@@ -85,7 +85,9 @@ pub fn base(path: &Path, bytes: usize) -> anyhow::Result<()> {
     // No version may use this seed, or its new noise would already occur in the base.
     let mut random = SmallRng::seed_from_u64(0xba5e);
     let mut file = std::io::BufWriter::with_capacity(1 << 20, File::create(path)?);
-    let (mut page, mut left, mut kind) = ([0; PAGE], 0, 0);
+    let mut page = [0; PAGE];
+    let mut left = 0;
+    let mut kind = 0;
     for _ in 0..bytes / PAGE {
         if left == 0 {
             // Imitate consecutive files of up to 1 MiB.

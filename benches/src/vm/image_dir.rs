@@ -18,7 +18,8 @@ impl ImageDir {
     pub fn new(report: &mut Report, bytes: u64) -> anyhow::Result<Self> {
         let memory = Path::new("/dev/shm");
         let scratch = if memory.is_dir() { tempfile::tempdir_in(memory)? } else { tempfile::tempdir()? };
-        let (disk, dir) = (scratch.path().join("disk"), scratch.path().join("images"));
+        let disk = scratch.path().join("disk");
+        let dir = scratch.path().join("images");
         std::fs::create_dir(&dir)?;
         std::fs::File::create(&disk)?.set_len(bytes)?;
         let mount_result = tools::run(Command::new("mkfs.xfs").arg("-q").arg(&disk))

@@ -97,7 +97,8 @@ fn against_reading(
     dirty: &[Range<u64>],
     rounds: usize,
 ) -> anyhow::Result<()> {
-    let (old, new) = (File::open(dir.join("base"))?, File::open(dir.join("new"))?);
+    let old = File::open(dir.join("base"))?;
+    let new = File::open(dir.join("new"))?;
     let pieces = (bytes / MIB) as u64;
     let read = |buffer: &mut [u8], index: u64| -> anyhow::Result<()> {
         for file in [&old, &new] {

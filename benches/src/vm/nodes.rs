@@ -59,8 +59,10 @@ fn sent(nodes: &[Node]) -> anyhow::Result<HashMap<String, u64>> {
 }
 
 fn on_the_wire(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::Result<()> {
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let (path, dest) = (cluster.path("image"), cluster.path("dest"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let path = cluster.path("image");
+    let dest = cluster.path("dest");
     image::base(&path, bytes)?;
     a.ok(&["vm", "put", text(&path)?, "--name", "wire"]);
     b.ok(&["vm", "get", "wire", text(&dest)?]);
@@ -110,8 +112,10 @@ fn peak_memory_and_time(command: &mut Command) -> anyhow::Result<(f64, f64)> {
 }
 
 fn over_a_chain(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::Result<()> {
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let (path, dest) = (cluster.path("image"), cluster.path("dest"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let path = cluster.path("image");
+    let dest = cluster.path("dest");
     image::base(&path, bytes)?;
     a.ok(&["vm", "put", text(&path)?, "--name", "chain"]);
     b.ok(&["vm", "get", "chain", text(&dest)?]);

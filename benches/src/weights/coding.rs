@@ -65,10 +65,14 @@ fn code_file(path: &Path, kernels: Kernels) -> anyhow::Result<(f64, [f64; 2])> {
         let time = clock_gettime(ClockId::ThreadCPUTime);
         time.tv_sec * 1_000_000_000 + time.tv_nsec
     };
-    let (file, mut encoder, mut decoder) =
-        (File::open(path)?, PieceCoder::new(kernels), PieceCoder::new(kernels));
-    let (mut piece, mut restored) = (Vec::new(), vec![0; PIECE_BYTES as usize]);
-    let (mut plain_bytes, mut coded_bytes, mut spent_ns) = (0, 0, [0; 2]);
+    let file = File::open(path)?;
+    let mut encoder = PieceCoder::new(kernels);
+    let mut decoder = PieceCoder::new(kernels);
+    let mut piece = Vec::new();
+    let mut restored = vec![0; PIECE_BYTES as usize];
+    let mut plain_bytes = 0;
+    let mut coded_bytes = 0;
+    let mut spent_ns = [0; 2];
     while (&file).take(PIECE_BYTES).read_to_end(&mut piece)? > 0 {
         let started = now_ns();
         let coded = encoder.encode(&piece, Effort::Fast);
@@ -105,7 +109,8 @@ fn narrow_link_rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
-    let (source, dest) = (run.scratch.join("model"), run.scratch.join("dest"));
+    let source = run.scratch.join("model");
+    let dest = run.scratch.join("dest");
     let max_bytes = if run.quick { QUICK_BYTES } else { u64::MAX };
     let bytes = std::io::copy(&mut File::open(model)?.take(max_bytes), &mut File::create(&source)?)?;
     let curl =
@@ -137,7 +142,8 @@ fn loopback_rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
         if !report.is_selected(&name) {
             continue;
         }
-        let (source, dest) = (run.scratch.join("source"), run.scratch.join("dest"));
+        let source = run.scratch.join("source");
+        let dest = run.scratch.join("dest");
         if content == "weights" {
             let Some(model) = SMOL.weights(report) else { continue };
             std::fs::copy(model, &source)?;

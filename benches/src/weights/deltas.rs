@@ -57,7 +57,9 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
 /// Returns the bytes that `velo get` of `new` receives on a node that has `base`, in per cent of the file.
 fn received_percent(run: &Run<'_>, base: &Path, new: &Path) -> anyhow::Result<f64> {
     let cluster = Cluster::start_with(2, &run.settings());
-    let (sender, receiver, dest) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("dest"));
+    let sender = &cluster.nodes[0];
+    let receiver = &cluster.nodes[1];
+    let dest = cluster.path("dest");
     let [base, _] = [sender, receiver].map(|node| node.ok(&["put", text(base)]));
     let put = sender.json(&["put", text(new), "--base", base.trim()]);
     ensure!(put["deltas"]["files"] == 1, "no delta was kept: {put}");
@@ -85,7 +87,9 @@ fn read_matrices(model: &Path) -> anyhow::Result<Vec<Tensor>> {
 /// Gives each value an fp32 master copy that rounds to it, applies one update of Adam on noise, and rounds
 /// again. Returns the per cent of values that changed.
 fn simulate_step(tensors: &mut [Tensor], learning_rate: f32) -> f64 {
-    let (mut random, mut changed, mut total) = (SmallRng::seed_from_u64(1), 0, 0);
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut changed = 0;
+    let mut total = 0;
     for value in tensors.iter_mut().flat_map(|tensor| tensor.bytes.as_chunks_mut::<2>().0) {
         let old = u16::from_le_bytes(*value);
         let rounding_error = if old << 1 == 0 { 0 } else { random.random_range(-0x7fff..0x8000) };

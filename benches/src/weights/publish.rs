@@ -31,7 +31,8 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
             return Ok(());
         };
         let Some(model) = SMOL_INSTRUCT.weights(report) else { return Ok(()) };
-        let (cluster, bytes) = (Cluster::start_with(1, &settings), copies * model.metadata()?.len());
+        let cluster = Cluster::start_with(1, &settings);
+        let bytes = copies * model.metadata()?.len();
         let tools = ["velo", "safetensors"].map(|way| contender(way, &python, &cluster, &model, copies));
         let timings = rounds(run.rounds, bytes, tools.into_iter().collect::<anyhow::Result<_>>()?)?;
         let [own, other] = [0, 1].map(|index| gb_per_s(bytes, timings[index]));

@@ -9,10 +9,12 @@ fuzz_target!(|bytes: &[u8]| {
         differences.apply(0, &mut [0; 256]);
     }
     let len = bytes.len() / 8 * 4;
-    let (base, new) = (&bytes[..len], &bytes[len..2 * len]);
+    let base = &bytes[..len];
+    let new = &bytes[len..2 * len];
     let mut encoder = DifferenceEncoder::default();
     for width in [ValueWidth::One, ValueWidth::Two, ValueWidth::Four] {
-        let (mut code, mut result) = (Vec::new(), base.to_vec());
+        let mut code = Vec::new();
+        let mut result = base.to_vec();
         encoder.encode(width, base, new, &mut code);
         Differences::decode(&code, len).expect("a valid code").apply(0, &mut result);
         assert!(result == new);

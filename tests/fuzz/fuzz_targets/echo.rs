@@ -10,7 +10,8 @@ const KEY: [u8; 32] = [1; 32];
 
 static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
     // An ed25519 key whose seed is all zeros.
-    let (label, seed) = ("PRIVATE KEY", "A".repeat(42));
+    let label = "PRIVATE KEY";
+    let seed = "A".repeat(42);
     let pem = format!("-----BEGIN {label}-----\nMC4CAQAwBQYDK2VwBCIEIA{seed}\n-----END {label}-----\n");
     let authority = Signer::from_pem(pem.as_bytes()).expect("a key");
     let key = authority.sign(&GossipKey { cluster: [0; 32], epoch: 1, revoked_serial: 0, key: KEY });

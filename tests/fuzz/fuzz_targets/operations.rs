@@ -30,7 +30,8 @@ fn operation(world: &mut World, input: &mut Input<'_>) {
     let now = world.now();
     match selector & 15 {
         0..=3 => {
-            let (offset, len) = (input.number(4), input.number(3) as u32 % (1 << 18) + 1);
+            let offset = input.number(4);
+            let len = input.number(3) as u32 % (1 << 18) + 1;
             world.stations[which].post(now, offset, len);
         }
         4 => world.stations[which].endpoint.cancel(Timestamp(now), PATH, input.byte().into()),

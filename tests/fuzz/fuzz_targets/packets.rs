@@ -80,7 +80,9 @@ fn peer(protection: Protection, lossless: bool, mut input: Input<'_>) {
     let mut now = 0;
     let mut space = vec![0; 9_000];
     // Values from the endpoint's last frames, for plausible responses.
-    let (mut nonce, mut wanted, mut stamp) = (0, (0, 0), (0, 0));
+    let mut nonce = 0;
+    let mut wanted = (0, 0);
+    let mut stamp = (0, 0);
     while !input.is_empty() {
         let mut sent = None;
         match input.byte() % 12 {

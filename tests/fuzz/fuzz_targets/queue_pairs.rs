@@ -78,7 +78,8 @@ impl Station {
             }
         }
         self.network.advance(self.at_ns);
-        let (requested, leased) = (&mut self.requested, &mut self.leased);
+        let requested = &mut self.requested;
+        let leased = &mut self.leased;
         self.theirs.poll(&mut |_, event| {
             if let Event::Received { bytes, .. } = event {
                 match Message::decode(bytes).expect("whatever it is told, it says what is right") {
@@ -98,8 +99,8 @@ impl Station {
 fn hostile(mut input: Input<'_>) {
     let network = Network::new(1, 1_000);
     let lease_mode = if input.byte() & 1 == 0 { LeaseMode::Windows } else { LeaseMode::WholePool };
-    let (ours, theirs) =
-        (network.device(lease_mode, Faults::default()), network.device(lease_mode, Faults::default()));
+    let ours = network.device(lease_mode, Faults::default());
+    let theirs = network.device(lease_mode, Faults::default());
     let (to_peer, qp) = network.connect(&ours, &theirs);
     let options = RdmaOptions { lease: Duration::from_millis(20), ..RdmaOptions::default() };
     let mut ours = Rdma::new(ours, Box::<TestSource>::default(), options).expect("descriptors");
@@ -124,7 +125,8 @@ fn hostile(mut input: Input<'_>) {
         match kind % 12 {
             0 | 1 => {
                 let read_kind = if kind & 0x40 == 0 { ReadKind::Blob } else { ReadKind::Outboard };
-                let (offset_bytes, blob) = (input.number(4), BLOB);
+                let offset_bytes = input.number(4);
+                let blob = BLOB;
                 station.send(&Message::Request(ReadRequest {
                     slot,
                     read,
@@ -139,7 +141,8 @@ fn hostile(mut input: Input<'_>) {
                 let memory = pool().take().expect("there is enough");
                 let span = station.theirs.grant_lease(station.qp, slot.into(), &memory, len);
                 let span = span.filter(|_| kind & 0x40 == 0).unwrap_or(Span { address: 0, rkey: 9, len });
-                let (lease_ms, held_us) = (input.byte().into(), input.number(4) as u32);
+                let lease_ms = input.byte().into();
+                let held_us = input.number(4) as u32;
                 station.send(&Message::Grant(Grant { slot, read, span, lease_ms, held_us, epoch: 1 }));
             }
             4 => station.send(&Message::Refuse { slot, read, reason: Refusal::NotHere }),
@@ -154,7 +157,8 @@ fn hostile(mut input: Input<'_>) {
                 let _ = station.theirs.read(station.qp, slot.into(), station.leased, to);
             }
             8 => {
-                let (tag, buffer) = (input.byte().into(), pool().take().expect("there is enough"));
+                let tag = input.byte().into();
+                let buffer = pool().take().expect("there is enough");
                 let read = Read { tag, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes: 0, len, buffer };
                 station.outstanding += u64::from(station.ours.post_read(PATH, read).is_ok());
             }

@@ -75,7 +75,8 @@ impl World {
 
     /// Lets a station do all it can do now, and returns when it wants to be called again.
     fn step(&mut self, which: usize) -> u64 {
-        let (now, host) = (Timestamp(self.now), self.hosts[which]);
+        let now = Timestamp(self.now);
+        let host = self.hosts[which];
         let station = &mut self.stations[which];
         if station.endpoint.poll_timeout().is_some_and(|at| at <= now) {
             station.endpoint.handle_timeout(now);

@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_cut_keeps_what_was_flushed_and_drops_what_was_not() {
-        let (mut disk, mut random) = (disk(), StdRng::seed_from_u64(1));
+        let mut disk = disk();
+        let mut random = StdRng::seed_from_u64(1);
         disk.write(1000, &[1; 10_000]).expect("written");
         disk.flush().expect("flushed");
         disk.write(5000, &[2; 100]).expect("written");
@@ -194,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_cut_may_keep_any_part_of_the_cache() {
-        let (mut disk, mut random) = (disk(), StdRng::seed_from_u64(2));
+        let mut disk = disk();
+        let mut random = StdRng::seed_from_u64(2);
         for block in 0..16 {
             disk.write(block * BLOCK_BYTES as u64, &[9; BLOCK_BYTES]).expect("written");
         }

@@ -45,7 +45,8 @@ impl Machine {
 
     /// Boots the guest, mounts its ext4 with the options `mount`, and runs `command`.
     pub fn boot(&mut self, mount: &str, command: &[&str]) -> io::Result<RunningGuest<'_>> {
-        let (socket, pid) = (self.scratch.join("nbd"), self.scratch.join("pid"));
+        let socket = self.scratch.join("nbd");
+        let pid = self.scratch.join("pid");
         for stale in [&socket, &pid] {
             match std::fs::remove_file(stale) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

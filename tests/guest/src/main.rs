@@ -30,8 +30,11 @@ struct Options {
 }
 
 fn options() -> anyhow::Result<Options> {
-    let (mut run, mut velo, mut seed, mut stops, mut durability) =
-        (None, None, None, 100, "fsync".to_owned());
+    let mut run = None;
+    let mut velo = None;
+    let mut seed = None;
+    let mut stops = 100;
+    let mut durability = "fsync".to_owned();
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().with_context(|| format!("{argument} needs a value"));
@@ -347,7 +350,8 @@ impl HardStops {
 
 /// Returns whether a put and whether a pull was running at the end of the output.
 fn pending_operations(output: &[String]) -> (bool, bool) {
-    let (mut put, mut pull) = (false, false);
+    let mut put = false;
+    let mut pull = false;
     for event in output.iter().filter_map(|line| serde_json::from_str(line).ok()) {
         match event {
             Event::TryPut { .. } => put = true,
@@ -374,7 +378,10 @@ fn listen(guest: &RunningGuest<'_>, plan: &Plan, output: &mut Vec<String>) -> Wa
         Phase::Recovery => Event::Starting,
         Phase::Work => Event::Working,
     };
-    let (mut started, mut events, mut deadline, mut working) = (false, 0, None, None);
+    let mut started = false;
+    let mut events = 0;
+    let mut deadline = None;
+    let mut working = None;
     loop {
         match guest.next_line(deadline) {
             GuestOutput::Line(line) => {

@@ -199,7 +199,8 @@ fn check_all(options: &Options) -> anyhow::Result<()> {
 /// Executes a run and prints its result.
 fn execute(run: &Run) -> anyhow::Result<Report> {
     let report = isolated(&["--run", &serde_json::to_string(run)?])?;
-    let (last, failed) = (run.first + run.images - 1, report.failures.len());
+    let last = run.first + run.images - 1;
+    let failed = report.failures.len();
     let mut lines = format!(
         "{} (round {}), images {} to {last}: {failed} failed",
         run.phase.name(),

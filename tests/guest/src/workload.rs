@@ -370,7 +370,8 @@ fn remove(nodes: &Nodes, ledger: &Mutex<Ledger>) {
                 return Some((*key, id.clone()));
             }
             let (key, content) = ledger.contents.iter().next()?;
-            let (key, id) = (*key, content.id.clone());
+            let key = *key;
+            let id = content.id.clone();
             (ledger.contents.len() > KEPT).then(|| {
                 record_event(ledger, Event::TryRemove { key });
                 (key, id)

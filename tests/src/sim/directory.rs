@@ -136,7 +136,8 @@ impl World {
     fn add(&mut self, scenario: Scenario, key: u64) {
         let node_index = self.nodes.len();
         let signer = signer(scenario.seed, key);
-        let (id, zone) = (signer.public(), format!("zone-{}", node_index % scenario.zones));
+        let id = signer.public();
+        let zone = format!("zone-{}", node_index % scenario.zones);
         let directory = Directory::new(self.instant(), id, &zone, &CLUSTER, self.rng.random());
         let knows = self.nodes.iter().map(|node| node.alive).collect();
         self.indexes.insert(id, node_index);
@@ -225,7 +226,8 @@ impl World {
             }
             Event::Announcement { from, to, signed } => {
                 self.tickets += 1;
-                let (ticket, sender) = (self.tickets, self.nodes[from].id);
+                let ticket = self.tickets;
+                let sender = self.nodes[from].id;
                 self.nodes[to].tickets.insert(ticket, from);
                 self.nodes[to].directory.receive(now, ticket, sender, signed);
                 to
@@ -260,7 +262,8 @@ impl World {
         if !self.nodes[node_index].alive {
             return;
         }
-        let (now, wall_ms) = (self.instant(), self.wall_ms());
+        let now = self.instant();
+        let wall_ms = self.wall_ms();
         while let Some((ticket, verdict)) = self.nodes[node_index].directory.poll_verdict() {
             let Some(to) = self.nodes[node_index].tickets.remove(&ticket) else { continue };
             let delivery = match verdict {
@@ -312,7 +315,9 @@ impl World {
         };
         let key = self.ids[id].0;
         let mut lookup = Lookup::new([(key, self.nodes[requester].directory.indexers(key))]);
-        let (mut elapsed, now, requester_id) = (Duration::ZERO, self.instant(), self.nodes[requester].id);
+        let mut elapsed = Duration::ZERO;
+        let now = self.instant();
+        let requester_id = self.nodes[requester].id;
         loop {
             let (indexer, _) = lookup.next_requests(|_| true, false).pop_first()?;
             let indexer = self.indexes[&indexer];
@@ -338,8 +343,10 @@ impl World {
     fn lookup_all(&mut self) -> (usize, usize, Duration) {
         let lives = |(_, holders): &(Key, Vec<usize>)| holders.iter().any(|holder| self.nodes[*holder].alive);
         let mut left: Vec<usize> = (0..self.ids.len()).filter(|id| lives(&self.ids[*id])).collect();
-        let (started_at, living, mut first_attempt, mut last) =
-            (self.queue.now(), left.len(), 0, Duration::ZERO);
+        let started_at = self.queue.now();
+        let living = left.len();
+        let mut first_attempt = 0;
+        let mut last = Duration::ZERO;
         while !left.is_empty() {
             let waited = self.queue.now() - started_at;
             assert!(waited < Duration::from_secs(300), "{} ids are never found again", left.len());

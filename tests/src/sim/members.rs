@@ -254,7 +254,8 @@ impl World {
 
     /// Runs until all nodes agree. Returns the elapsed time, or `None` after `timeout`.
     pub fn run_until_agreed(&mut self, timeout: Duration) -> Option<Duration> {
-        let (started_at, step) = (self.queue.now(), Duration::from_millis(50));
+        let started_at = self.queue.now();
+        let step = Duration::from_millis(50);
         while !self.agrees() {
             if self.queue.now() - started_at >= timeout {
                 return None;
@@ -269,7 +270,8 @@ impl World {
         | Event::Wake(node_index)
         | Event::Tick(node_index)
         | Event::Sync(node_index)) = &event;
-        let (node_index, now) = (*node_index, self.base + self.queue.now());
+        let node_index = *node_index;
+        let now = self.base + self.queue.now();
         let member = &mut self.members[node_index];
         if !member.alive {
             return;
@@ -408,7 +410,8 @@ pub fn death(scenario: Scenario) -> Vec<Duration> {
     let waited = Duration::from_millis(world.rng.random_range(0..10_000));
     world.run(waited);
     let node_index = world.rng.random_range(0..scenario.nodes);
-    let (dead, started_at) = (world.node(node_index), world.now());
+    let dead = world.node(node_index);
+    let started_at = world.now();
     world.crash(node_index);
     world.run(Duration::from_secs(60));
     let mut detected = BTreeMap::new();
@@ -427,7 +430,8 @@ pub fn death(scenario: Scenario) -> Vec<Duration> {
 pub fn frozen(scenario: Scenario, duration: Duration) -> (usize, u64) {
     let mut world = World::new(scenario);
     assert!(world.run_until_agreed(CONVERGENCE_TIMEOUT).is_some(), "seed {}: no cluster", scenario.seed);
-    let (started_at, node_index) = (world.now(), world.rng.random_range(0..scenario.nodes));
+    let started_at = world.now();
+    let node_index = world.rng.random_range(0..scenario.nodes);
     let before = world.changes().len();
     while world.now() - started_at < duration {
         world.freeze(node_index, Duration::from_secs(2));

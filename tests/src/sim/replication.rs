@@ -172,7 +172,8 @@ impl World {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        let (a, b) = (&self.nodes[from], &self.nodes[to]);
+        let a = &self.nodes[from];
+        let b = &self.nodes[to];
         a.alive && b.alive && a.side == b.side
     }
 

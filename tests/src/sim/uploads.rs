@@ -104,7 +104,8 @@ pub fn run(seed: u64, counts: &mut Counts) {
 
 impl World<'_> {
     fn act(&mut self) {
-        let (node, other) = (self.rng.random_range(0..NODES), self.rng.random_range(0..NODES));
+        let node = self.rng.random_range(0..NODES);
+        let other = self.rng.random_range(0..NODES);
         let running: Vec<usize> = (0..self.history.len())
             .filter(|index| !matches!(self.history[*index].phase, Phase::Ended))
             .collect();
@@ -222,7 +223,8 @@ impl World<'_> {
 
     fn advance(&mut self, index: usize) {
         let node = self.history[index].node;
-        let (connected, write) = (self.connected(node), &mut self.history[index]);
+        let connected = self.connected(node);
+        let write = &mut self.history[index];
         match &mut write.phase {
             Phase::Read => {
                 let Node { journals, clock_offset_ms, .. } = &self.nodes[node];
@@ -275,7 +277,8 @@ impl World<'_> {
             .history
             .iter()
             .filter(|write| write.acknowledged.is_some_and(|(_, faults)| faults == write.started.1));
-        let (undisturbed, seed): (Vec<&Write>, _) = (undisturbed.collect(), self.seed);
+        let undisturbed: Vec<&Write> = undisturbed.collect();
+        let seed = self.seed;
         for write in &undisturbed {
             self.counts.conditional += u64::from(write.is_conditional);
             for other in undisturbed

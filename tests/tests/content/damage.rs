@@ -24,7 +24,8 @@ fn damage(dir: &Path, content: &[u8]) -> usize {
             return 0;
         }
         set_mode(&path, 0o644);
-        let (file, last) = (fs::File::options().write(true).open(&path).expect("a file"), content.len() - 1);
+        let file = fs::File::options().write(true).open(&path).expect("a file");
+        let last = content.len() - 1;
         file.write_all_at(&[content[last] ^ 1], last as u64).expect("written");
         1
     };
@@ -35,8 +36,8 @@ fn damage(dir: &Path, content: &[u8]) -> usize {
 fn damaged_content_is_fetched_again_by_every_route() {
     let mut cluster = Cluster::start(2);
     let source = version(&cluster, 1, &["config", "weights.bin"]);
-    let (id, weights) =
-        (put(&cluster.nodes[0], &source), put(&cluster.nodes[0], &source.join("weights.bin")));
+    let id = put(&cluster.nodes[0], &source);
+    let weights = put(&cluster.nodes[0], &source.join("weights.bin"));
     let node = &cluster.nodes[1];
     put(node, &source);
     let table =
@@ -76,7 +77,8 @@ fn damaged_content_is_fetched_again_by_every_route() {
 #[test]
 fn a_write_through_a_mapping_on_tmpfs_is_noticed() {
     let Some(python) = debian_program("python3") else { return };
-    let (cluster, memory) = (Cluster::start(2), tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
+    let cluster = Cluster::start(2);
+    let memory = tempfile::tempdir_in("/dev/shm").expect("a tmpfs");
     let source = version(&cluster, 1, &["weights.bin"]);
     let file = memory.path().join("weights.bin");
     let edit = "import mmap, sys\nwith open(sys.argv[1], 'r+b') as f: mmap.mmap(f.fileno(), 0)[5000] ^= 1";
@@ -93,9 +95,11 @@ fn a_write_through_a_mapping_on_tmpfs_is_noticed() {
 #[test]
 fn pin_fetches_a_file_whose_copy_in_place_is_damaged() {
     let Some(python) = debian_program("python3") else { return };
-    let (cluster, memory) = (Cluster::start(2), tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
+    let cluster = Cluster::start(2);
+    let memory = tempfile::tempdir_in("/dev/shm").expect("a tmpfs");
     let source = version(&cluster, 1, &["weights.bin"]).join("weights.bin");
-    let (id, file) = (put(&cluster.nodes[0], &source), memory.path().join("weights.bin"));
+    let id = put(&cluster.nodes[0], &source);
+    let file = memory.path().join("weights.bin");
     let node = &cluster.nodes[1];
     node.ok(&["get", &id, text(&file)]);
     let edit = "import mmap, sys\nwith open(sys.argv[1], 'r+b') as f: mmap.mmap(f.fileno(), 0)[5000] ^= 1";
@@ -129,7 +133,8 @@ fn get_saves_the_last_good_copy_of_content_that_a_policy_pins() {
 fn a_damaged_pack_that_was_fetched_as_a_blob_is_fetched_again() {
     let cluster = Cluster::start(2);
     let source = version(&cluster, 1, &["config"]);
-    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let id = put(&cluster.nodes[0], &source);
+    let node = &cluster.nodes[1];
     let root = id.parse::<velo_object::ObjectId>().expect("an id");
     let table = velo_tests::local::read(&mut cluster.nodes[0].socket(), root.blob);
     let pack = velo_object::Tree::parse(table).expect("a table").packs().next().expect("a pack").blob;

@@ -80,7 +80,8 @@ fn a_file_is_on_the_disk_once_and_goes_from_node_to_node() {
 #[test]
 fn a_drained_node_receives_nothing_into_the_destination() {
     let cluster = Cluster::start(2);
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 1, 2 << 20);
     let put = cluster.nodes[0].json(&["put", text(&source)]);
     cluster.nodes[1].ok(&["drain"]);
@@ -98,7 +99,8 @@ fn put(node: &Node, source: &Path) -> String {
 /// Reads a range of a blob through the HTTP API.
 fn read(node: &Node, id: &str, first: usize, last: usize) -> Vec<u8> {
     let url = format!("http://{}/v1/blobs/{id}", node.http().expect("it runs"));
-    let (token, range) = (format!("Bearer {}", node.token()), format!("bytes={first}-{last}"));
+    let token = format!("Bearer {}", node.token());
+    let range = format!("bytes={first}-{last}");
     let (status, _, body) = http("GET", &url, &[("Authorization", &token), ("Range", &range)], b"");
     assert_eq!(status, 206, "{}", String::from_utf8_lossy(&body));
     body
@@ -112,7 +114,8 @@ fn a_copy_in_the_store_is_made_on_request_and_moves_on_request() {
     }
     let source = cluster.path("source");
     random_file(&source, 1, 8 << 20);
-    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let id = put(&cluster.nodes[0], &source);
+    let node = &cluster.nodes[1];
     for (at, (option, stored)) in
         [("--keep-copy", true), ("--force", true), ("--in-place", false), ("--force", false)]
             .iter()
@@ -150,7 +153,8 @@ fn more_large_files_than_one_job_takes_arrive_once_each() {
     if !is_possible(&cluster) {
         return;
     }
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     many_files(&source, 1, 20, 4096);
     for at in 0..210 {
         // Little data, but more than one piece.
@@ -164,7 +168,8 @@ fn more_large_files_than_one_job_takes_arrive_once_each() {
             .expect("free space");
     }
     fs::copy(source.join("large-0"), source.join("the-same")).expect("free space");
-    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let id = put(&cluster.nodes[0], &source);
+    let node = &cluster.nodes[1];
     let got = node.json(&["get", &id, text(&dest)]);
     assert_same(&source, &dest);
     assert_eq!((node.counter("store_in_place"), &got["duplicate_pieces"]), (210, &0.into()));
@@ -178,9 +183,11 @@ fn a_reader_does_not_wait_behind_a_transfer_into_a_destination() {
     if !is_possible(&cluster) {
         return;
     }
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 1, 96 << 20);
-    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let id = put(&cluster.nodes[0], &source);
+    let node = &cluster.nodes[1];
     let mut get = node.command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
     wait_until("the transfer has begun", || node.counter("pieces_verified_total") > 1);
     let content = fs::read(&source).expect("the file");
@@ -199,9 +206,11 @@ fn content_that_another_job_stored_stays_in_the_store() {
     if !is_possible(&cluster) {
         return;
     }
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 1, 20 << 20);
-    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let id = put(&cluster.nodes[0], &source);
+    let node = &cluster.nodes[1];
     let mut get = node.command(&["get", &id, text(&dest)]).spawn().expect("velo starts");
     wait_until("the transfer has begun", || node.counter("pieces_verified_total") > 0);
     assert!(read(node, &id, 0, (20 << 20) - 1) == fs::read(&source).expect("the file"));
@@ -215,12 +224,14 @@ fn in_place_content_is_readable_over_http() {
     if !is_possible(&cluster) {
         return;
     }
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 1, 40 << 20);
     let id = put(&cluster.nodes[0], &source);
     cluster.nodes[1].ok(&["get", &id, text(&dest)]);
     cluster.nodes[0].stop();
-    let (node, content) = (&cluster.nodes[1], fs::read(&source).expect("the file"));
+    let node = &cluster.nodes[1];
+    let content = fs::read(&source).expect("the file");
     assert!(read(node, &id, 30 << 20, content.len() - 1) == content[30 << 20..]);
     wait_until("the store has a copy", || used(node) >= 40 << 20 && node.counter("store_partial") == 0);
     fs::remove_file(&dest).expect("removed");
@@ -234,14 +245,17 @@ fn temporary_files_stay_only_while_they_are_of_use() {
     if !is_possible(&cluster) {
         return;
     }
-    let (source, folder, node) = (cluster.path("source"), cluster.path("folder"), &cluster.nodes[1]);
+    let source = cluster.path("source");
+    let folder = cluster.path("folder");
+    let node = &cluster.nodes[1];
     let names = || -> Vec<_> {
         fs::read_dir(&folder)
             .expect("a directory")
             .map(|entry| entry.expect("an entry").file_name())
             .collect()
     };
-    let (dest, nowhere) = (folder.join("file"), format!("blob:{}", "ab".repeat(32)));
+    let dest = folder.join("file");
+    let nowhere = format!("blob:{}", "ab".repeat(32));
     assert!(!node.run(&["get", "--wait", "1s", &nowhere, text(&dest)]).status.success());
     assert!(names().is_empty(), "{:?}", names());
 
@@ -266,7 +280,8 @@ fn a_setting_makes_every_get_keep_a_copy() {
         ..Default::default()
     });
     cluster.wait_for_members();
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 1, 8 << 20);
     let id = put(&cluster.nodes[0], &source);
     cluster.nodes[1].ok(&["get", &id, text(&dest)]);
@@ -282,7 +297,9 @@ fn a_lost_pinned_file_is_reported_until_it_returns() {
     if !is_possible(&cluster) {
         return;
     }
-    let (source, away, node) = (cluster.path("source"), cluster.path("away"), &cluster.nodes[0]);
+    let source = cluster.path("source");
+    let away = cluster.path("away");
+    let node = &cluster.nodes[0];
     many_files(&source, 1, 2, 4096);
     let large = source.join("large");
     random_file(&large, 2, 2 << 20);
@@ -317,9 +334,11 @@ fn a_request_gets_the_original_after_an_edit_through_a_link() {
     let cluster = Cluster::start(2);
     // The larger file is verified as it is sent, and replaced in the middle of the response.
     for size in [2 << 20, 40 << 20] {
-        let (source, link) = (cluster.path("source"), cluster.path(&format!("link-{size}")));
+        let source = cluster.path("source");
+        let link = cluster.path(&format!("link-{size}"));
         random_file(&source, size, size);
-        let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+        let id = put(&cluster.nodes[0], &source);
+        let node = &cluster.nodes[1];
         node.ok(&["get", "--link", &id, text(&link)]);
         fs::set_permissions(&link, fs::Permissions::from_mode(0o644)).expect("a mode");
         let writer = fs::File::options().write(true).open(&link).expect("the file");
@@ -332,7 +351,8 @@ fn a_request_gets_the_original_after_an_edit_through_a_link() {
 #[test]
 fn keep_copy_stores_a_file_that_only_the_destination_has() {
     let cluster = Cluster::start(1);
-    let (source, node) = (cluster.path("source"), &cluster.nodes[0]);
+    let source = cluster.path("source");
+    let node = &cluster.nodes[0];
     random_file(&source, 1, 2 << 20);
     let id = put(node, &source);
     node.ok(&["rm", &id]);

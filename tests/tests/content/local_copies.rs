@@ -28,10 +28,12 @@ fn stored(node: &Node, blob: BlobId) -> PathBuf {
 #[test]
 fn duplicate_and_unchanged_files_become_locations() {
     let mut cluster = Cluster::start(2);
-    let (source, dest) = (version(&cluster, 1, &["a.bin"]), cluster.path("dest"));
+    let source = version(&cluster, 1, &["a.bin"]);
+    let dest = cluster.path("dest");
     fs::copy(source.join("a.bin"), source.join("b.bin")).expect("space");
-    let (id, blob, node) =
-        (put(&cluster.nodes[0], &source), blob_of(&source.join("a.bin")), &cluster.nodes[1]);
+    let id = put(&cluster.nodes[0], &source);
+    let blob = blob_of(&source.join("a.bin"));
+    let node = &cluster.nodes[1];
     let locations = || node.socket().locations(vec![blob]).expect("locations").len();
     node.ok(&["get", &id, text(&dest)]);
     if node.socket().stat_one(blob).expect("a stat").expect("present").stored_bytes > 0 {
@@ -67,7 +69,8 @@ fn lost_content_has_the_released_exit_status() {
 #[test]
 fn holes_are_copied_but_a_new_hole_is_damage() {
     let cluster = Cluster::start(2);
-    let (source, node) = (cluster.path("sparse"), &cluster.nodes[1]);
+    let source = cluster.path("sparse");
+    let node = &cluster.nodes[1];
     fs::File::create(&source).and_then(|file| file.write_all_at(&[7; 4096], 20 << 20)).expect("space");
     let id = put(&cluster.nodes[0], &source);
     put(node, &source);

@@ -218,7 +218,8 @@ fn nothing_becomes_more_readable_than_its_source() {
         }
     }
     // A single file keeps its mode on the node that put it. Replacing a private file keeps it private.
-    let (file, dest) = (source.join("token"), cluster.path("single"));
+    let file = source.join("token");
+    let dest = cluster.path("single");
     let blob = put(&cluster.nodes[0], &file);
     cluster.nodes[0].ok(&["get", &blob, text(&dest)]);
     assert_eq!(mode(&dest), 0o600);
@@ -234,7 +235,8 @@ fn two_runs_write_to_one_destination() {
     many_files(&source, 1, 300, 3000);
     (0..3).for_each(|n| random_file(&source.join(format!("large-{n}")), n, 9 << 20));
     let single = source.join("large-0");
-    let (tree, blob) = (put(&cluster.nodes[0], &source), put(&cluster.nodes[0], &single));
+    let tree = put(&cluster.nodes[0], &source);
+    let blob = put(&cluster.nodes[0], &single);
     // From the node's own store, and straight from the other node.
     for (node, flags) in [(0, &[][..]), (1, &["--no-keep"][..]), (1, &[][..])] {
         for id in [&tree, &blob] {
@@ -298,7 +300,8 @@ fn temporary_files_of_killed_runs_are_removed() {
     let source = cluster.path("source");
     fs::create_dir(&source).expect("a directory");
     random_file(&source.join("large"), 1, 3 << 20);
-    let (id, dest) = (put(&cluster.nodes[0], &source), cluster.path("dest"));
+    let id = put(&cluster.nodes[0], &source);
+    let dest = cluster.path("dest");
     fs::create_dir(&dest).expect("a directory");
     // Temporary files of two killed runs, and a user's file with a similar name.
     let name = velo_object::BlobId::of(b"large").to_hex();
@@ -316,7 +319,8 @@ fn temporary_files_of_killed_runs_are_removed() {
 #[test]
 fn links_out_of_a_directory_are_reported_or_followed() {
     let cluster = Cluster::start(1);
-    let (source, dest) = (cluster.path("snapshots/abc"), cluster.path("dest"));
+    let source = cluster.path("snapshots/abc");
+    let dest = cluster.path("dest");
     fs::create_dir_all(&source).expect("a directory");
     fs::write(cluster.path("weights"), b"weights").expect("a file");
     symlink("../../weights", source.join("model")).expect("a link");
@@ -343,7 +347,9 @@ fn links_out_of_a_directory_are_reported_or_followed() {
 fn a_destination_that_is_a_link_or_a_pipe_stays_one() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let (source, link, file) = (cluster.path("source"), cluster.path("link"), cluster.path("file"));
+    let source = cluster.path("source");
+    let link = cluster.path("link");
+    let file = cluster.path("file");
     random_file(&source, 1, 300_000);
     let content = fs::read(&source).expect("the file exists");
     fs::write(&file, b"before").expect("free space");
@@ -427,7 +433,8 @@ fn a_link_in_the_destination_is_never_followed(fabric: &'static str) {
     fs::create_dir_all(source.join("sub")).expect("a directory");
     fs::write(source.join("sub/file"), b"content").expect("a file");
     let id = put(&cluster.nodes[0], &source);
-    let (dest, outside) = (cluster.path("dest"), cluster.path("outside"));
+    let dest = cluster.path("dest");
+    let outside = cluster.path("outside");
     fs::create_dir_all(&dest).expect("a directory");
     fs::create_dir_all(&outside).expect("a directory");
     symlink(&outside, dest.join("sub")).expect("a link");

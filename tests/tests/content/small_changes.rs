@@ -33,7 +33,8 @@ fn a_change_of_1_mb_in_18_000_files_costs_little_more_than_the_table() {
         2,
         &Settings { within: has_tmpfs.then(|| "/dev/shm".into()), ..Settings::default() },
     );
-    let (source, [first, second]) = (cluster.path("source"), [0, 1].map(|at| &cluster.nodes[at]));
+    let source = cluster.path("source");
+    let [first, second] = [0, 1].map(|at| &cluster.nodes[at]);
     let file_bytes = if full() { 10_000 } else { 2_000 };
     many_files(&source, 1, 18_000, file_bytes);
     let old = put(first, &source);
@@ -61,13 +62,15 @@ fn a_change_of_1_mb_in_18_000_files_costs_little_more_than_the_table() {
 
 fn every_route_fetches_only_the_changed_files(fabric: &'static str) {
     let cluster = Cluster::over(fabric, 2);
-    let (source, node) = (cluster.path("source"), &cluster.nodes[1]);
+    let source = cluster.path("source");
+    let node = &cluster.nodes[1];
     many_files(&source, 1, 200, 20_000);
     node.ok(&["pin", &put(&cluster.nodes[0], &source)]);
     for (step, route) in ["pin", "--no-keep", "--include", "-", "HTTP"].into_iter().enumerate() {
         change_files(&source, 2 + step as u64, [step, 20 + step, 150 + step], 20_001);
-        let (id, path, dest) =
-            (put(&cluster.nodes[0], &source), numbered_file(step), cluster.path(&format!("dest{step}")));
+        let id = put(&cluster.nodes[0], &source);
+        let path = numbered_file(step);
+        let dest = cluster.path(&format!("dest{step}"));
         let received = received_during(node, || {
             let get = |options: &[&str]| {
                 node.ok(&[&["get", &id, text(&dest)], options].concat());
@@ -102,7 +105,8 @@ fn every_route_fetches_only_the_changed_files(fabric: &'static str) {
 #[test]
 fn damage_to_the_old_version_is_neither_copied_nor_blamed_on_the_peer() {
     let cluster = Cluster::start(2);
-    let (source, node) = (cluster.path("source"), &cluster.nodes[1]);
+    let source = cluster.path("source");
+    let node = &cluster.nodes[1];
     many_files(&source, 1, 200, 20_000);
     put(node, &source);
     let mut packs = fs::read_dir(node.dir.join("data/store/packs"))

@@ -39,7 +39,8 @@ fn files_and_directories_change_places_and_conflicts_change_nothing() {
     symlink("z", new.join("link")).expect("a link");
     let ids = [&old, &new].map(|source| put(&cluster.nodes[0], source));
     for option in ["--no-keep", "--checksum", "--link"] {
-        let (node, dest) = (&cluster.nodes[1], cluster.path(&format!("dest{option}")));
+        let node = &cluster.nodes[1];
+        let dest = cluster.path(&format!("dest{option}"));
         node.ok(&["get", option, &ids[0], text(&dest)]);
         let error = error_of(node, &["get", option, &ids[1], text(&dest)], 1);
         assert!(error.contains("data is a directory") && error.contains("--delete"), "{error}");
@@ -55,11 +56,12 @@ fn files_and_directories_change_places_and_conflicts_change_nothing() {
 #[test]
 fn extra_files_are_named_previewed_and_deleted() {
     let cluster = Cluster::start(1);
-    let (node, dest) =
-        (&cluster.nodes[0], version(&cluster, 1, &["logs/a.log", "logs/b", "old/c", "single"]));
+    let node = &cluster.nodes[0];
+    let dest = version(&cluster, 1, &["logs/a.log", "logs/b", "old/c", "single"]);
     let source = version(&cluster, 2, &["shard"]);
     symlink(&source, dest.join("link")).expect("a link");
-    let (id, before) = (put(node, &source), names(&dest));
+    let id = put(node, &source);
+    let before = names(&dest);
     let delete = ["get", &id, text(&dest), "--delete", "--exclude", "*.log"];
     let preview = node.json(&[&delete[..], &["--dry-run"]].concat());
     assert_eq!(preview["would_write"], json!(["shard"]));
@@ -87,7 +89,9 @@ fn extra_files_are_named_previewed_and_deleted() {
 fn only_the_selected_files_are_put_fetched_and_written() {
     let cluster = Cluster::start(2);
     let source = version(&cluster, 1, &["a.bin", "b.bin", "config", "onnx/c.bin", "onnx/config"]);
-    let (id, node, dest) = (put(&cluster.nodes[0], &source), &cluster.nodes[1], cluster.path("dest"));
+    let id = put(&cluster.nodes[0], &source);
+    let node = &cluster.nodes[1];
+    let dest = cluster.path("dest");
     let patterns = ["--include", "*.bin", "--include", "config", "--exclude", "b.*", "--exclude", "onnx/"];
     let got = node.json(&[&["get", &id, text(&dest)], &patterns[..]].concat());
     assert_eq!(names(&dest), ["a.bin", "config"]);
@@ -113,7 +117,9 @@ fn a_lost_file_leaves_the_old_version_and_does_not_block_a_new_destination() {
     let cluster = Cluster::start(2);
     let old = version(&cluster, 1, &["a.bin", "config", "lost.bin"]);
     let new = version(&cluster, 2, &["a.bin", "config", "lost.bin", "more/b.bin"]);
-    let (node, dest, fresh) = (&cluster.nodes[1], cluster.path("dest"), cluster.path("fresh"));
+    let node = &cluster.nodes[1];
+    let dest = cluster.path("dest");
+    let fresh = cluster.path("fresh");
     node.ok(&["get", &put(&cluster.nodes[0], &old), text(&dest)]);
     let id =
         cluster.nodes[0].json(&["put", "--in-place", text(&new)])["id"].as_str().expect("an id").to_owned();
@@ -164,7 +170,8 @@ fn an_update_of_several_jobs_keeps_each_file_once() {
         random_file(&path, seed, 4096);
         fs::File::options().write(true).open(&path).expect("a file").set_len((1 << 20) + 1).expect("space");
     }
-    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let id = put(&cluster.nodes[0], &source);
+    let node = &cluster.nodes[1];
     node.ok(&["get", &id, text(&dest)]);
     assert_same(&source, &dest);
     let stored = fs::metadata(dest.join("large-0")).expect("a file").blocks() * 512 * 210;
@@ -175,8 +182,10 @@ fn an_update_of_several_jobs_keeps_each_file_once() {
 #[test]
 fn pinned_files_are_saved_before_they_are_replaced_or_deleted() {
     let cluster = Cluster::start(1);
-    let (node, paths) = (&cluster.nodes[0], ["deleted.bin", "directory.bin", "replaced.bin", "single.bin"]);
-    let (dest, restored) = (cluster.path("dest"), cluster.path("restored"));
+    let node = &cluster.nodes[0];
+    let paths = ["deleted.bin", "directory.bin", "replaced.bin", "single.bin"];
+    let dest = cluster.path("dest");
+    let restored = cluster.path("restored");
     fs::rename(version(&cluster, 1, &paths), &dest).expect("moved");
     node.ok(&["put", "--in-place", text(&dest), "--name", "old"]);
     set_mode(&dest.join("replaced.bin"), 0o664);
@@ -210,7 +219,9 @@ fn a_small_disk_is_updated_file_by_file_and_is_named_when_full() {
     };
     let sources = [1, 2].map(|seed| version(&cluster, seed, &["a.bin", "b.bin", "c.bin", "d.bin", "e.bin"]));
     let [old, new] = sources.each_ref().map(|source| put(&cluster.nodes[0], source));
-    let (node, dest, spare) = (&cluster.nodes[1], disk.dir().join("dest"), disk.dir().join("spare"));
+    let node = &cluster.nodes[1];
+    let dest = disk.dir().join("dest");
+    let spare = disk.dir().join("spare");
     node.ok(&["get", &old, text(&dest)]);
     random_file(&spare, 3, 7 << 20);
     disk.fill();

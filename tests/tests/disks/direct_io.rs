@@ -41,7 +41,8 @@ fn large_files_bypass_the_page_cache() {
     assert!(cached_bytes(open(&second)) < Some(FILE_BYTES / 8), "at the destination");
     cluster.nodes[0].stop();
 
-    let (root, mut socket) = (id.parse::<ObjectId>().expect("an id"), cluster.nodes[2].socket());
+    let root = id.parse::<ObjectId>().expect("an id");
+    let mut socket = cluster.nodes[2].socket();
     let provider = cluster.nodes[1].id().parse().expect("a node");
     let job = local::pull(&mut socket, root, vec![provider]).expect("a job");
     assert_eq!(local::finish(&mut socket, job).expect("its end").state, JobState::Complete);
@@ -61,7 +62,8 @@ fn two_receivers_with_default_settings_get_the_right_bytes() {
     let id = put["id"].as_str().expect("an id");
     std::thread::scope(|scope| {
         for (node, name) in cluster.nodes[1..].iter().zip(["second", "third"]) {
-            let (source, destination) = (&source, cluster.path(name));
+            let source = &source;
+            let destination = cluster.path(name);
             scope.spawn(move || {
                 node.ok(&["get", id, destination.to_str().expect("UTF-8")]);
                 assert!(same_file(source, &destination));

@@ -34,7 +34,8 @@ fn a_stored_file_is_on_the_disk_when_get_has_ended() {
 fn a_full_disk_fails_a_transfer_that_succeeds_later() {
     let Some(Pair { disk, cluster }) = &start() else { return };
     let tree = Tree::put(cluster, 0, 1, 48 << 20, &[]);
-    let (spare, destination) = (disk.dir().join("spare"), disk.dir().join("destination"));
+    let spare = disk.dir().join("spare");
+    let destination = disk.dir().join("destination");
     shell(r#"fallocate --length 16M "$1""#, &[&spare]);
     disk.fill();
     std::fs::remove_file(spare).expect("a file");

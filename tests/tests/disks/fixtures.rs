@@ -61,7 +61,8 @@ impl Tree {
 
     /// Whether the store of the node has all blobs of the tree.
     pub fn is_on(&self, node: &Node) -> bool {
-        let (mut socket, root) = (node.socket(), self.root());
+        let mut socket = node.socket();
+        let root = self.root();
         let is_complete = |socket: &mut Client, blob| {
             socket.stat_one(blob).expect("velod responds").is_some_and(|stat| stat.complete)
         };

@@ -90,10 +90,12 @@ fn an_interrupted_transfer_continues_in_the_copy() {
         ..Settings::default()
     });
     cluster.wait_for_members();
-    let (source, copy) = (cluster.path("source"), cluster.path("copy"));
+    let source = cluster.path("source");
+    let copy = cluster.path("copy");
     random_file(&source, 1, 96 << 20);
     let id = cluster.nodes[0].json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
-    let (object, provider) = (id.parse().expect("an id"), cluster.nodes[0].id().parse().expect("a node id"));
+    let object = id.parse().expect("an id");
+    let provider = cluster.nodes[0].id().parse().expect("a node id");
     let mut socket = cluster.nodes[1].socket();
     pull(&mut socket, object, vec![provider]).expect("a job");
     wait_until("pieces arrive", || have(&mut socket, object.blob).is_some_and(|have| have.count() >= 4));
@@ -119,7 +121,8 @@ fn files_outside_the_store_are_fetched_again_if_a_copy_replaced_them() {
     }
     cluster.nodes[1].stop();
     // The new file has the path, size and modification time of the old one, but other bytes.
-    let (file, other) = (outside.join("large"), cluster.path("other"));
+    let file = outside.join("large");
+    let other = cluster.path("other");
     random_file(&other, 2, 3 << 20);
     shell(r#"touch --reference "$1" "$2""#, &[&file, &other]);
     fs::rename(other, file).expect("the file is replaced");

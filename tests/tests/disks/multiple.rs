@@ -105,7 +105,8 @@ fn receiving(dirs: &[&Path], blob: BlobId) -> usize {
 fn pinned_and_replicated_content_of_a_failed_disk_is_fetched_again() {
     let mut cluster = Cluster::start(1);
     let Some(disks) = with_three_disks(&mut cluster, "") else { return };
-    let (pinned, replicated) = (cluster.path("pinned"), cluster.path("replicated"));
+    let pinned = cluster.path("pinned");
+    let replicated = cluster.path("replicated");
     model(&pinned, 10);
     model(&replicated, 20);
     let ids = [&pinned, &replicated].map(|dir| put(&cluster.nodes[0], dir).to_string());
@@ -158,7 +159,8 @@ fn a_transfer_continues_on_another_disk() {
     };
     let source = cluster.path("source");
     random_file(&source, 1, 40 * MIB);
-    let (id, provider) = (put(&cluster.nodes[0], &source), cluster.nodes[0].id().parse().expect("a node id"));
+    let id = put(&cluster.nodes[0], &source);
+    let provider = cluster.nodes[0].id().parse().expect("a node id");
     let mut socket = cluster.nodes[1].socket();
     let job = pull(&mut socket, id, vec![provider]).expect("a job");
     wait_until("the transfer begins", || have(&mut socket, id.blob).is_some_and(|have| have.count() >= 2));
@@ -180,7 +182,8 @@ fn a_reader_of_the_abandoned_file_gets_an_error_and_no_zeros() {
     join(&mut cluster, &dirs, "");
     let source = cluster.path("source");
     random_file(&source, 1, 24 * MIB);
-    let (id, provider) = (put(&cluster.nodes[0], &source), cluster.nodes[0].id().parse().expect("a node id"));
+    let id = put(&cluster.nodes[0], &source);
+    let provider = cluster.nodes[0].id().parse().expect("a node id");
     let node = &cluster.nodes[1];
 
     // The provider lacks one piece, so the transfer cannot end before the disk fails.

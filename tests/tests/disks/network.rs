@@ -31,7 +31,8 @@ impl Share {
             );
             return None;
         }
-        let (exported, dir) = (within.join("exported"), within.join("share"));
+        let exported = within.join("exported");
+        let dir = within.join("share");
         for dir in [&exported, &dir] {
             fs::create_dir_all(dir).expect("a directory");
         }
@@ -98,7 +99,8 @@ fn a_get_fails_when_the_server_dies_and_succeeds_when_it_is_back() {
     });
     cluster.wait_for_members();
     let Some(share) = Share::mount(cluster.scratch.path()) else { return };
-    let (tree, node) = (Tree::put(&cluster, 0, 1, 48 << 20, &[]), &cluster.nodes[1]);
+    let tree = Tree::put(&cluster, 0, 1, 48 << 20, &[]);
+    let node = &cluster.nodes[1];
     let destination = share.path("destination");
     let arguments = ["get", "--no-keep", &tree.id, text(&destination)];
     let get =

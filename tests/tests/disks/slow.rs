@@ -30,7 +30,8 @@ fn assert_nobody_was_blamed(node: &Node) {
 #[test]
 fn a_transfer_to_a_slow_disk_completes() {
     let Some(Pair { disk, cluster }) = &Pair::start(512 << 20, &settings()) else { return };
-    let (tree, node) = (Tree::put(cluster, 0, 1, BYTES, &[]), &cluster.nodes[1]);
+    let tree = Tree::put(cluster, 0, 1, BYTES, &[]);
+    let node = &cluster.nodes[1];
     disk.freeze(true);
     let mut get = start(&mut tree.get(node));
     // The disk accepts writes for a few milliseconds at a time.
@@ -51,7 +52,8 @@ fn commands_wait_for_a_stalled_disk_and_then_succeed() {
     settings.extra += "[net.limits]\ndownload = \"200Mbit/s\"\n";
     let Some(Pair { disk, cluster }) = &Pair::start(512 << 20, &settings) else { return };
     let own = Tree::put(cluster, 1, 2, 2 << 20, &[]);
-    let (tree, node) = (Tree::put(cluster, 0, 1, BYTES, &[]), &cluster.nodes[1]);
+    let tree = Tree::put(cluster, 0, 1, BYTES, &[]);
+    let node = &cluster.nodes[1];
     let get = start(&mut tree.get(node));
     wait_until("pieces arrive", || node.counter("pieces_verified_total") >= 4);
 

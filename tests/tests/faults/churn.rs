@@ -81,7 +81,8 @@ fn churn(is_fenced: bool) {
     hub.prepare_fleet(1500).expect("prepared");
     (0..count.into()).for_each(|index| hub.limit_rate(index, MBIT).expect("limited"));
     let mut cluster = Cluster { nodes: Vec::new(), scratch: tempfile::tempdir().expect("a directory") };
-    let (server, scratch) = (&hub.ends[usize::from(count)], cluster.path(""));
+    let server = &hub.ends[usize::from(count)];
+    let scratch = cluster.path("");
     let etcd = is_fenced.then(|| server.run(|| etcd_on(&scratch.join("etcd"), Ipv4Addr::UNSPECIFIED)));
     let fence = match &etcd {
         Some(None) => return,

@@ -326,7 +326,9 @@ fn kill_updates(calls: &[&'static str], min_kills: u32) {
     }
     let cluster = velo_tests::Cluster::start(1);
     let node = &cluster.nodes[0];
-    let (image, base, dest) = (cluster.path("image"), cluster.path("base"), cluster.path("dest"));
+    let image = cluster.path("image");
+    let base = cluster.path("base");
+    let dest = cluster.path("dest");
     random_file(&image, 3, 5 << 20);
     let old = fs::read(&image).expect("it was made");
     node.ok(&["vm", "put", text(&image), "--name", "vm"]);

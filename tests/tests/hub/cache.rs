@@ -22,7 +22,8 @@ print(path)
 
 /// Returns the disk usage of directories. Hard links count once.
 fn disk_bytes(dirs: &[&Path]) -> u64 {
-    let (mut seen, mut open) = (BTreeMap::new(), Vec::from_iter(dirs.iter().map(|dir| (*dir).to_owned())));
+    let mut seen = BTreeMap::new();
+    let mut open = Vec::from_iter(dirs.iter().map(|dir| (*dir).to_owned()));
     while let Some(dir) = open.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory").flatten() {
             let metadata = entry.path().symlink_metadata().expect("an entry");
@@ -40,7 +41,8 @@ fn disk_bytes(dirs: &[&Path]) -> u64 {
 fn a_model_is_placed_in_the_cache_of_the_client_and_is_on_the_disk_once() {
     let Some(python) = python(&["huggingface_hub", "safetensors", "numpy"]) else { return };
     let (upstream, cluster) = model(&python, 1);
-    let (node, home) = (&cluster.nodes[0], cluster.path("home"));
+    let node = &cluster.nodes[0];
+    let home = cluster.path("home");
     let files = upstream.files("models/org/model");
     let all: u64 = files.values().map(|content| content.size).sum();
     let get = |url: &str| {

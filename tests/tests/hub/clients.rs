@@ -107,7 +107,9 @@ fn the_hubs_own_client_downloads_through_any_node_and_the_hub_is_read_once() {
 fn velo_get_fetches_a_model_by_its_url() {
     let Some(python) = python(&["huggingface_hub", "safetensors", "numpy"]) else { return };
     let (upstream, cluster) = model(&python, 2);
-    let (dest, again, one) = (cluster.path("dest"), cluster.path("again"), cluster.path("one"));
+    let dest = cluster.path("dest");
+    let again = cluster.path("again");
+    let one = cluster.path("one");
     cluster.nodes[0].ok(&["get", "hf://org/model@main", text(&dest)]);
     assert_has(&upstream.files("models/org/model"), &dest);
     let sent = upstream.sent_bytes.load(Ordering::Relaxed);

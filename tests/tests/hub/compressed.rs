@@ -11,7 +11,8 @@ pub struct Compressed {
 impl Compressed {
     /// Creates and mounts the file system. Returns `None` without root or btrfs-progs.
     pub fn new(scratch: &Path, bytes: u64) -> Option<Self> {
-        let (image, path) = (scratch.join("compressed.img"), scratch.join("compressed"));
+        let image = scratch.join("compressed.img");
+        let path = scratch.join("compressed");
         std::fs::File::create(&image).and_then(|file| file.set_len(bytes)).expect("a sparse file");
         std::fs::create_dir(&path).expect("a new folder");
         let succeeds = |command: &mut Command| {

@@ -17,8 +17,8 @@ pub fn cutting_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let server = TcpStream::connect(to).expect("the node answers");
-            let (mut from_client, mut to_server) =
-                (client.try_clone().expect("a handle"), server.try_clone().expect("a handle"));
+            let mut from_client = client.try_clone().expect("a handle");
+            let mut to_server = server.try_clone().expect("a handle");
             std::thread::spawn(move || {
                 let _ = std::io::copy(&mut from_client, &mut to_server);
                 let _ = to_server.shutdown(Shutdown::Write);
@@ -31,7 +31,8 @@ pub fn cutting_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
 }
 
 fn pass(mut from: TcpStream, mut to: TcpStream, cut: &AtomicBool) {
-    let (mut buffer, mut passed) = (vec![0; 64 << 10], 0);
+    let mut buffer = vec![0; 64 << 10];
+    let mut passed = 0;
     while let Ok(read @ 1..) = from.read(&mut buffer) {
         passed += read;
         if passed > CUT_BYTES && !cut.swap(true, Ordering::Relaxed) || to.write_all(&buffer[..read]).is_err()

@@ -10,7 +10,8 @@ fn compare(environment: &str, client: &str) {
     let Some(python) = python_in(environment, &[client, "hf_xet"]) else { return };
     let upstream = Hub::like_the_public_one();
     let cluster = cluster(&upstream, 1);
-    let (mut cases, mut expected) = (Vec::new(), Vec::new());
+    let mut cases = Vec::new();
+    let mut expected = Vec::new();
     let orders =
         [["good", ""], ["", "good"], ["good", "other"], ["other", "good"], ["", "other"], ["other", ""]];
     for kind in ["public", "private", "gated", "missing", "large", "large-gated"] {

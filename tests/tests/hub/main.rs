@@ -92,7 +92,8 @@ fn succeeded(output: &Output) -> String {
 fn model(python: &Path, nodes: usize) -> (Arc<Hub>, Cluster) {
     let upstream = Hub::with_model(Files::new());
     let cluster = cluster(&upstream, nodes);
-    let (weights, more) = (cluster.path("weights"), cluster.path("more"));
+    let weights = cluster.path("weights");
+    let more = cluster.path("more");
     let floats = if full() { 100_000_000 } else { 5_000_000 };
     let made = Command::new(python).args(["-c", MAKE, text(&weights), &floats.to_string()]).status();
     assert!(made.expect("python starts").success());

@@ -23,7 +23,8 @@ print(api.snapshot_download(repo, revision='v3', ignore_patterns='many/*'))
 fn clients_with_the_key_download_a_name_from_another_node() {
     let upstream = Hub::like_the_public_one();
     let cluster = cluster_with(&upstream, 2, "names_prefix = \"velo\"\nnames_key = \"key\"\n");
-    let (mut files, source) = (sample("first", 1100), cluster.path("source"));
+    let mut files = sample("first", 1100);
+    let source = cluster.path("source");
     files.insert("weights".to_owned(), vec![7; 11 << 20].into());
     for (path, content) in &files {
         std::fs::create_dir_all(source.join(path).parent().expect("a parent")).expect("a folder");
@@ -36,7 +37,8 @@ fn clients_with_the_key_download_a_name_from_another_node() {
     wait_until("the name arrives", || get(&cluster, &config("v3"), "key") == "first");
     for (environment, client) in [("python", "huggingface_hub"), ("python-0", "huggingface_hub==0.36.2")] {
         let Some(python) = python_in(environment, &[client, "hf_xet"]) else { return };
-        let (script, home) = (format!("{XET_ONLY}{DOWNLOAD}"), cluster.path(environment));
+        let script = format!("{XET_ONLY}{DOWNLOAD}");
+        let home = cluster.path(environment);
         let output = with_client(&python, &["-c", &script], hub(&cluster.nodes[0]), &home, Protocol::Xet);
         assert_has(&files, Path::new(&succeeded(&output)));
     }
@@ -72,7 +74,8 @@ fn clients_with_the_key_download_a_name_from_another_node() {
 fn names_need_no_key_only_on_loopback_and_by_choice() {
     let settings = "names_prefix = \"own\"\nnames_without_key = true\n";
     let cluster = cluster_with(&Hub::like_the_public_one(), 1, settings);
-    let (node, source) = (&cluster.nodes[0], cluster.path("source"));
+    let node = &cluster.nodes[0];
+    let source = cluster.path("source");
     std::fs::create_dir(&source).expect("a folder");
     std::fs::write(source.join("a b"), "content").expect("written");
     node.ok(&["put", text(&source), "--name", "set"]);

@@ -43,7 +43,8 @@ fn warmed_repositories_arrive_by_xet_and_keep_their_gates() {
 
     go_offline(&upstream, &mut cluster);
     for (repo, token) in [("org/public", ""), ("org/gated", "good")] {
-        let (node, home) = (hub(&cluster.nodes[0]), cluster.path("home"));
+        let node = hub(&cluster.nodes[0]);
+        let home = cluster.path("home");
         let output = with_client(&python, &["-c", DOWNLOAD, repo, token], node, &home, Protocol::Xet);
         assert_has(&sample(repo, 0), Path::new(&succeeded(&output)));
         assert_eq!(get(&cluster, &format!("{repo}/resolve/main/none"), token), "404 entrynotfound");
@@ -61,7 +62,8 @@ fn a_gate_opens_at_once_and_a_refusal_ends_offline_access() {
     upstream.set("models/org/gated", sample("secret", 0));
     upstream.gate("models/org/gated", "first");
     let mut cluster = cluster(&upstream, 1);
-    let (config, tree) = ("org/gated/resolve/main/sub/config.json", "api/models/org/gated/tree/main");
+    let config = "org/gated/resolve/main/sub/config.json";
+    let tree = "api/models/org/gated/tree/main";
     assert_eq!(get(&cluster, config, "first"), "secret");
     assert_eq!(get(&cluster, config, "second"), "403 gatedrepo");
     assert!(get(&cluster, tree, "second").contains("****"));
@@ -77,7 +79,8 @@ fn a_gate_opens_at_once_and_a_refusal_ends_offline_access() {
 #[test]
 fn records_of_release_0_14_open_no_gate_and_the_daemon_ignores_a_stored_token() {
     let upstream = Hub::like_the_public_one();
-    let (endpoint, login) = (format!("http://{}", upstream.serve()), tempfile::tempdir().expect("a folder"));
+    let endpoint = format!("http://{}", upstream.serve());
+    let login = tempfile::tempdir().expect("a folder");
     std::fs::write(login.path().join("token"), "good").expect("written");
     let extra = format!("[hub]\nlisten = \"127.0.0.1:0\"\nupstream = \"{endpoint}\"\n");
     let environment = vec![("HF_HOME", text(login.path()).to_owned())];
@@ -89,7 +92,8 @@ fn records_of_release_0_14_open_no_gate_and_the_daemon_ignores_a_stored_token() 
     assert_eq!(get(&cluster, "org/source/resolve/main/1.bin", ""), "401 gatedrepo");
 
     let hash = |text: String| velo_object::BlobId::of(text.as_bytes()).to_hex();
-    let (commit, anonymous) = ("0".repeat(40), hash(format!("{endpoint}\n")));
+    let commit = "0".repeat(40);
+    let anonymous = hash(format!("{endpoint}\n"));
     for (repo, gated) in [("public", json!(false)), ("gated", json!("auto")), ("masked", json!(false))] {
         let entries: Vec<_> = files.iter().map(|(path, file)| entry(path, file, repo == "masked")).collect();
         for (subject, value) in [

@@ -144,7 +144,8 @@ fn a_model_that_was_put_on_another_node_loads_without_the_hub() {
     let upstream = Hub::like_the_public_one();
     upstream.down.store(true, Ordering::Relaxed);
     let cluster = cluster_with(&upstream, 2, "names_prefix = \"velo\"\nnames_key = \"key\"\n");
-    let (folder, mut save) = (cluster.path("model"), Command::new(&python));
+    let folder = cluster.path("model");
+    let mut save = Command::new(&python);
     save.args(["-c", SAVE, PUBLIC_MODEL, text(&folder)]).env("HF_HOME", cluster.path("trainer"));
     succeeded(&save.output().expect("python starts"));
     cluster.nodes[1].ok(&["put", text(&folder), "--name", "team/model:v3"]);

@@ -58,7 +58,8 @@ fn only_authorised_callers_read_a_private_file_online_and_offline() {
         let response = get_url(&file(0, secret), token);
         assert!(response.starts_with("50"), "{response}");
     }
-    let (to, again) = (cluster.path("to"), cluster.path("again"));
+    let to = cluster.path("to");
+    let again = cluster.path("again");
     cluster.nodes[0].ok(&["get", "hf://org/model", text(&to)]);
     // The second node never requested this repository, and uses the records of the first.
     cluster.nodes[1].ok(&["get", "hf://org/model", text(&again)]);

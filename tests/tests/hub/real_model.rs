@@ -24,7 +24,8 @@ fn public_model() -> Option<tempfile::TempDir> {
         skip("huggingface.co cannot be reached");
         return None;
     }
-    let (dir, mut download) = (tempfile::tempdir().unwrap(), Command::new(python.with_file_name("hf")));
+    let dir = tempfile::tempdir().unwrap();
+    let mut download = Command::new(python.with_file_name("hf"));
     download.args(["download", PUBLIC_MODEL, "--local-dir", text(dir.path())]);
     download.args([
         "model.safetensors",
@@ -66,7 +67,8 @@ fn from_seaweedfs() {
             command.args(["--endpoint-url", &server.url(), "--region", "us-east-1", "s3"]).args(arguments);
             command.envs(settings.environment.iter().cloned()).output().unwrap()
         };
-        let (url, expected) = ("s3://models/mini", scratch.path().join("expected"));
+        let url = "s3://models/mini";
+        let expected = scratch.path().join("expected");
         wait_until("the bucket is made", || s3(&["mb", "s3://models"]).status.success());
         succeeded(&s3(&["cp", "--recursive", text(model.path()), url]));
         succeeded(&s3(&["cp", "--recursive", url, text(&expected)]));
@@ -84,7 +86,8 @@ fn from_the_test_hub() {
     let upstream = Hub::like_the_public_one();
     upstream.set("models/org/model", files.collect());
     let cluster = cluster(&upstream, 3);
-    let (expected, home) = (cluster.path("expected"), cluster.path("home"));
+    let expected = cluster.path("expected");
+    let home = cluster.path("home");
     let arguments = ["download", "org/model", "--local-dir", text(&expected)];
     succeeded(&with_client(
         &python.with_file_name("hf"),

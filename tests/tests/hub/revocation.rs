@@ -91,7 +91,8 @@ fn evicting_a_revocation_restores_no_grant() {
     assert_eq!(get(&cluster, "org/gated/resolve/main/1.bin", "former"), "403 gatedrepo");
 
     // Overflow all classes of records except file grants. The keys of revocations start with "deny".
-    let (records, filler) = (cluster.nodes[0].dir.join("data/hub"), cluster.path("filler"));
+    let records = cluster.nodes[0].dir.join("data/hub");
+    let filler = cluster.path("filler");
     std::fs::write(&filler, b"").expect("written");
     for prefix in ["64656e79", "ffffffff"] {
         for number in 0..=20_000 {

@@ -359,7 +359,8 @@ impl Hub {
             }
             (true, "tree") if is_revision(revision) => self.list(files, request, &path, masked),
             (true, "paths-info") if is_revision(rest) => {
-                let (all, form) = (paths(files), request.body.replace("%2F", "/").replace("%2E", "."));
+                let all = paths(files);
+                let form = request.body.replace("%2F", "/").replace("%2E", ".");
                 let wanted = form.split('&').filter_map(|field| all.get(field.strip_prefix("paths=")?));
                 Response::json(&wanted.map(|path| entry_at(files, path, masked)).collect())
             }
@@ -390,7 +391,8 @@ impl Hub {
     }
 
     fn file(&self, request: &Request, path: &str, content: &Content) -> Response {
-        let (tag, size) = (content.digest(), content.size);
+        let tag = content.digest();
+        let size = content.size;
         let if_public = |headers: String| if self.is_public { headers } else { String::new() };
         if let Some(storage) = self.storage.get().filter(|_| size > LFS_THRESHOLD_BYTES) {
             let linked = if_public(format!("X-Linked-Etag: \"{tag}\"\r\nX-Linked-Size: {size}\r\n"));
@@ -453,7 +455,10 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
     if reader.read_line(&mut line).unwrap_or(0) == 0 {
         return None;
     }
-    let (mut range, mut token, mut host, mut length) = (None, String::new(), String::new(), 0);
+    let mut range = None;
+    let mut token = String::new();
+    let mut host = String::new();
+    let mut length = 0;
     let mut agent = String::new();
     loop {
         let mut header = String::new();
@@ -478,7 +483,8 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
     let mut words = line.split(' ');
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let method = words.next().unwrap_or_default();
+    let target = words.next().unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     Some(Request {
         method: method.to_owned(),

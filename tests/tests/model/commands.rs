@@ -32,7 +32,8 @@ fn put(sequence: &mut Sequence, command: &[&str], with_base: bool) -> Option<Out
 }
 
 pub fn put_as(sequence: &mut Sequence, command: &[&str], with_base: bool, name: String) -> Option<Outcome> {
-    let (node, is_watch) = (sequence.node, command.contains(&"watch"));
+    let node = sequence.node;
+    let is_watch = command.contains(&"watch");
     let wants_image = command[0] == "vm" || sequence.chance(0.3);
     let mut items = sequence.catalog.clone();
     items.retain(|item| item.is_image() == wants_image);
@@ -148,7 +149,8 @@ pub fn prune(sequence: &mut Sequence) -> Option<Outcome> {
         return Some(Outcome::Failed);
     };
     let old_versions = response["old_versions"].as_array().expect("a list");
-    let (model, node) = (&mut sequence.model, sequence.node);
+    let model = &mut sequence.model;
+    let node = sequence.node;
     for item in 0..sequence.catalog.len() {
         let Some(id) = model.id(item).filter(|id| old_versions.contains(&id.to_string().into())) else {
             continue;

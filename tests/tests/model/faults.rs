@@ -108,7 +108,8 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 fn edit(path: &Path, offset: u64) -> io::Result<()> {
-    let (file, mut byte) = (open(path)?, [0u8]);
+    let file = open(path)?;
+    let mut byte = [0u8];
     file.read_at(&mut byte, offset)?;
     file.write_all_at(&[byte[0].wrapping_add(1)], offset)
 }

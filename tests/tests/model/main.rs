@@ -118,7 +118,8 @@ fn reads_are_correct_and_pinned_content_survives() {
     let count = variable("VELO_STEPS").map_or(default_count, |steps| steps.div_ceil(STEPS_PER_SEQUENCE));
     let seeds = Mutex::new((seed.unwrap_or(0)..).take(count as usize));
     let next_seed = || seeds.lock().next();
-    let (statistics, start) = (Mutex::new(Statistics::default()), Instant::now());
+    let statistics = Mutex::new(Statistics::default());
+    let start = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..variable("VELO_JOBS").unwrap_or(4) {
             scope.spawn(|| {

@@ -219,7 +219,8 @@ impl Model {
                 && let Ok(bytes) = fs::read(&path)
                 && let Some((delta, parsed)) = parse_delta(&bytes)
             {
-                let (base, target) = (parsed.base().blob, parsed.target().blob);
+                let base = parsed.base().blob;
+                let target = parsed.target().blob;
                 [delta, base, target].into_iter().for_each(|blob| self.track(blob, blob_path(blob)));
                 self.deltas.push(DeltaEdge { delta, base, target });
                 // A pack is an alternative to the delta's own file, in which other nodes store it.
@@ -250,7 +251,8 @@ impl Model {
 
     /// Returns a blob, and all deltas and bases that it could be built from.
     pub fn sources(&self, blob: BlobId) -> BTreeSet<BlobId> {
-        let (mut found, mut pending) = (BTreeSet::new(), vec![blob]);
+        let mut found = BTreeSet::new();
+        let mut pending = vec![blob];
         while let Some(blob) = pending.pop() {
             if found.insert(blob) {
                 let edges = self.deltas.iter().filter(|edge| edge.target == blob);

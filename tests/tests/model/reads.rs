@@ -35,7 +35,8 @@ fn run_get(sequence: &mut Sequence, item: &Item, command: &[&str]) -> Option<(Ou
         let output = sequence.run(&[command, &["--wait", &timeout]].concat());
         return output.status.success().then_some((Outcome::Succeeded, output.stdout));
     }
-    let (start, mut outcome) = (Instant::now(), Outcome::Succeeded);
+    let start = Instant::now();
+    let mut outcome = Outcome::Succeeded;
     let mut backoff = Duration::from_millis(100);
     loop {
         let output = sequence.run(&[command, &["--wait", "5s"]].concat());
@@ -189,7 +190,8 @@ pub fn http(sequence: &mut Sequence) -> Option<Outcome> {
     let (path, blob) = sequence.choose(&item.files)?;
     let target = if item.is_image() { format!("/v1/blobs/{id}") } else { format!("/v1/trees/{id}/{path}") };
     let node = sequence.current_node();
-    let (address, headers) = (node.http()?, format!("Authorization: Bearer {}\r\n", node.token()));
+    let address = node.http()?;
+    let headers = format!("Authorization: Bearer {}\r\n", node.token());
     Some(download(sequence, (&item, &blob), address, &target, headers))
 }
 
@@ -198,7 +200,8 @@ pub fn s3(sequence: &mut Sequence) -> Option<Outcome> {
     let (item, _) = sequence.choose_readable(|item| names.values().any(|index| *index == item.index))?;
     let (name, _) = names.iter().find(|(_, index)| **index == item.index)?;
     let (path, blob) = sequence.choose(&item.files)?;
-    let (address, target) = (sequence.current_node().s3()?, format!("/velo/{name}/{path}"));
+    let address = sequence.current_node().s3()?;
+    let target = format!("/velo/{name}/{path}");
     Some(download(sequence, (&item, &blob), address, target.trim_end_matches('/'), String::new()))
 }
 
@@ -265,7 +268,8 @@ pub fn vm_serve(sequence: &mut Sequence) -> Option<Outcome> {
     let guest = Guest::new(expected.len())?;
     let socket = sequence.current_node().dir.join(format!("uffd{}", sequence.step));
     let mut child = sequence.spawn(&["vm", "serve", &id, "--uffd", text(&socket)]);
-    let (deadline, mut connection) = (Instant::now() + sequence.timeout_for(&item), None);
+    let deadline = Instant::now() + sequence.timeout_for(&item);
+    let mut connection = None;
     wait_until("velo vm serve listens, exits or times out", || {
         connection = guest.connect(&socket).ok();
         connection.is_some() || Instant::now() > deadline || child.try_wait().expect("a child").is_some()

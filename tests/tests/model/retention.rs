@@ -23,7 +23,8 @@ pub const KEPT_VERSIONS: usize = 2;
 
 /// Puts the next version of a name with a rule. From then on, both nodes may remove its older versions.
 pub fn put_with_rule(sequence: &mut Sequence) -> Option<Outcome> {
-    let (node, name) = (sequence.node, format!("kept/node{}", sequence.node));
+    let node = sequence.node;
+    let name = format!("kept/node{}", sequence.node);
     let with_base = sequence.chance(0.3);
     let outcome = put_as(sequence, &["put"], with_base, name.clone())?;
     let model = &mut sequence.model.nodes[node];
@@ -53,7 +54,8 @@ fn write_object(sequence: &mut Sequence, item: Option<Rc<Item>>) -> Option<Outco
     let (method, body) = item.as_ref().map_or(("DELETE", &[][..]), |item| ("PUT", &item.files[0].1.bytes));
     let status = bucket::request(sequence.current_node(), method, &key, body).0;
     sequence.log(format!("{method} {key} ({:?}): {status}", item.as_ref().map(|item| item.files[0].1.id)));
-    let (model, succeeded) = (&mut sequence.model, matches!(status, 200 | 204));
+    let model = &mut sequence.model;
+    let succeeded = matches!(status, 200 | 204);
     model.nodes[node].uploads.remove(&key);
     if let Some(item) = item.filter(|_| succeeded) {
         model.record_put(node, &item, ObjectId { kind: ObjectKind::Blob, blob: item.files[0].1.id });
@@ -85,7 +87,8 @@ pub fn interrupt_transfer(sequence: &mut Sequence) -> Option<Outcome> {
         sequence.finish(child, timeout);
         return Some(Outcome::Succeeded);
     }
-    let (blob, bytes) = (item.files[0].1.id, &item.files[0].1.bytes);
+    let blob = item.files[0].1.id;
+    let bytes = &item.files[0].1.bytes;
     let values =
         (0..).zip(bytes.chunks(PIECE_BYTES as usize)).map(|(index, piece)| chaining_value(index, piece));
     let outboard = Outboard::from_values(blob, bytes.len() as u64, values.collect()).expect("its own values");

@@ -52,7 +52,8 @@ impl Sequence {
             ("AWS_ACCESS_KEY_ID", "unused"),
             ("AWS_SECRET_ACCESS_KEY", "unused"),
         ];
-        let (is_tight, (key, secret)) = (seed % 3 == 1, velo_tests::bucket::WRITE_KEYS);
+        let is_tight = seed % 3 == 1;
+        let (key, secret) = velo_tests::bucket::WRITE_KEYS;
         let capacity = if is_tight { "capacity = \"6MiB\"" } else { "" };
         let settings = Settings {
             trusted: true,
@@ -72,7 +73,8 @@ impl Sequence {
         let model = Model::new([0, 1].map(|node| cluster.nodes[node].dir.join("data/store")));
         let mut random = SmallRng::seed_from_u64(seed);
         let catalog = catalog::generate(&mut random);
-        let (mounts, trace) = ([None, None], Vec::new());
+        let mounts = [None, None];
+        let trace = Vec::new();
         Self { mounts, cluster, model, catalog, random, node: 0, step: 0, is_tight, seed, trace }
     }
 
@@ -146,7 +148,8 @@ impl Sequence {
 
     /// Chooses an item to read. It is often one that a fault has hit, even if no good copy is left.
     pub fn choose_readable(&mut self, filter: impl Fn(&Item) -> bool) -> Option<(Rc<Item>, String)> {
-        let (node, damaged) = (self.node, self.chance(0.3));
+        let node = self.node;
+        let damaged = self.chance(0.3);
         self.choose_item(|model, item| {
             filter(item)
                 && if damaged { model.is_damaged(node, item.index) } else { model.is_available(item.index) }

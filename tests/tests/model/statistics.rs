@@ -56,7 +56,8 @@ impl Statistics {
     pub fn summary(&self) -> String {
         let steps: u64 = self.steps.values().flat_map(|(counts, _)| counts).sum();
         let faults: u64 = self.faults.values().sum();
-        let (failed, sequences) = (self.failed_seeds.len(), self.sequences);
+        let failed = self.failed_seeds.len();
+        let sequences = self.sequences;
         format!("{steps} steps, {faults} faults, {failed} of {sequences} sequences failed")
     }
 }

@@ -116,17 +116,20 @@ fn a_pod_mounts_content_through_the_driver() {
     let Some(python) = python(&["grpcio", "grpcio-tools"]) else { return };
     let cluster = Cluster::start_with(2, &Settings::default());
     let text = |path: &Path| path.to_str().expect("a path in UTF-8").to_owned();
-    let (source, target) = (cluster.path("source"), cluster.path("pods/1/volumes/model/mount"));
+    let source = cluster.path("source");
+    let target = cluster.path("pods/1/volumes/model/mount");
     fs::create_dir(&source).expect("a directory");
     fs::write(source.join("weights"), b"weights".repeat(100_000)).expect("a file");
     fs::set_permissions(source.join("weights"), fs::Permissions::from_mode(0o600)).expect("a file");
     let put = cluster.nodes[0].json(&["put", &text(&source), "--name", "models/a"]);
     fs::write(source.join("new"), "new").expect("a file");
     let other = cluster.nodes[0].json(&["put", &text(&source)]);
-    let (folder, node) = (cluster.path("kubelet"), &cluster.nodes[1]);
+    let folder = cluster.path("kubelet");
+    let node = &cluster.nodes[1];
     fs::create_dir(&folder).expect("a directory");
     fs::write(folder.join("messages.proto"), MESSAGES).expect("a file");
-    let (endpoint, registry) = (folder.join("plugins/csi.sock"), folder.join("registry"));
+    let endpoint = folder.join("plugins/csi.sock");
+    let registry = folder.join("registry");
     let log = File::create(folder.join("log")).expect("a file");
     let mut command = node.command(&["csi", "--endpoint", &text(&endpoint), "--registry", &text(&registry)]);
     command.arg("--allow=team=models/*");
@@ -148,7 +151,8 @@ fn a_pod_mounts_content_through_the_driver() {
         .args(velo.get_args())
         .output()
         .expect("python starts");
-    let (message, log) = (String::from_utf8_lossy(&output.stderr), fs::read_to_string(folder.join("log")));
+    let message = String::from_utf8_lossy(&output.stderr);
+    let log = fs::read_to_string(folder.join("log"));
     if message.contains("CAP_SYS_ADMIN") {
         return skip("velo csi: the kernel refuses to mount");
     }

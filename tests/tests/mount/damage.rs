@@ -13,7 +13,9 @@ fn a_mount_gives_the_original_after_an_edit_through_a_link() {
         return;
     }
     let cluster = Cluster::start(2);
-    let (source, links, node) = (cluster.path("source"), cluster.path("links"), &cluster.nodes[1]);
+    let source = cluster.path("source");
+    let links = cluster.path("links");
+    let node = &cluster.nodes[1];
     fs::create_dir(&source).expect("a directory");
     let files = [("small", 2 << 20), ("large", 20 << 20)];
     for (name, size) in files {
@@ -34,7 +36,8 @@ fn a_mount_gives_the_original_after_an_edit_through_a_link() {
     }
 
     // A reader that keeps the file open binds later opens to the same stored file.
-    let (links, mounted) = (cluster.path("new links"), mount_point.0.join("small"));
+    let links = cluster.path("new links");
+    let mounted = mount_point.0.join("small");
     node.ok(&["get", "--link", id, links.to_str().expect("UTF-8")]);
     let original = fs::read(source.join("small")).expect("the source");
     let reader = File::open(&mounted).expect("the file is intact");
@@ -51,7 +54,8 @@ fn a_new_open_gives_the_original_after_a_damaged_file_has_left_the_store() {
         return;
     }
     let (cluster, source, _) = cluster(|dir| random_file(&dir.join("file"), 1, 2 << 20));
-    let (node, original) = (&cluster.nodes[1], fs::read(source.join("file")).expect("the source"));
+    let node = &cluster.nodes[1];
+    let original = fs::read(source.join("file")).expect("the source");
     let blob = BlobId::of(&original);
     for arguments in [&["tree"][..], &["--no-passthrough", "tree"]] {
         for is_scrubbed in [true, false] {

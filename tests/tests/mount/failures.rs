@@ -21,7 +21,8 @@ fn readers_survive_kills_of_both_daemons() {
     let (cluster, source, _) = cluster(|dir| {
         (6..).zip(daemons).for_each(|(seed, (name, _))| random_file(&dir.join(name), seed, 20 << 20));
     });
-    let (holder, node) = (cluster.nodes[0].velod_pid(), &cluster.nodes[1]);
+    let holder = cluster.nodes[0].velod_pid();
+    let node = &cluster.nodes[1];
     let mount_point = MountPoint::new(&cluster, "mounted");
     let Some(pid) = mount(node, &mount_point, &["--lazy", "tree"]) else { return };
     for (name, daemon) in daemons {
@@ -164,7 +165,8 @@ fn readers_survive_kills_of_the_process_that_serves() {
                 );
             });
             // Files that were opened before and after the takeover are both readable.
-            let (mut left, mut right) = ([0; 9000], [0; 9000]);
+            let mut left = [0; 9000];
+            let mut right = [0; 9000];
             mounted.read_exact_at(&mut left, round << 20).expect("it can be read");
             plain.read_exact_at(&mut right, round << 20).expect("it can be read");
             assert!(left == right && same_file(&mount_point.0.join("complete"), &source.join("complete")));

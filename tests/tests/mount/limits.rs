@@ -21,7 +21,8 @@ fn a_full_store_evicts_and_an_oversized_file_is_reported() {
     });
     cluster.join(&Settings { extra: "[store]\ncapacity = \"8MiB\"\n".to_owned(), ..Settings::default() });
     cluster.wait_for_members();
-    let (node, mount_point) = (&cluster.nodes[1], MountPoint::new(&cluster, "mounted"));
+    let node = &cluster.nodes[1];
+    let mount_point = MountPoint::new(&cluster, "mounted");
     let Some(pid) = mount(node, &mount_point, &["--lazy", "--no-profile", &id]) else { return };
     for name in ["0", "1", "2", "0"] {
         assert!(same_file(&mount_point.0.join(name), &source.join(name)), "{name}");
@@ -46,7 +47,8 @@ fn a_drained_node_fetches_only_what_is_read() {
         random_file(&dir.join("read"), 1, 2 << 20);
         random_file(&dir.join("rest"), 2, 2 << 20);
     });
-    let (node, mount_point) = (&cluster.nodes[1], MountPoint::new(&cluster, "mounted"));
+    let node = &cluster.nodes[1];
+    let mount_point = MountPoint::new(&cluster, "mounted");
     node.ok(&["ls", &id]);
     node.ok(&["drain"]);
     let Some(pid) = mount(node, &mount_point, &[&id]) else { return };
@@ -66,7 +68,8 @@ fn stopped_daemons_fail_reads_and_lose_no_profile() {
         return;
     }
     let (cluster, ..) = cluster(|dir| random_file(&dir.join("file"), 1, 2 << 20));
-    let (node, mount_point) = (&cluster.nodes[1], MountPoint::new(&cluster, "mounted"));
+    let node = &cluster.nodes[1];
+    let mount_point = MountPoint::new(&cluster, "mounted");
     let Some(_) = mount(node, &mount_point, &["--lazy", "--timeout", "1s", "tree"]) else { return };
     signal(node.velod_pid(), Signal::STOP);
     let read = limited("cat", &[&format!("{}/file", mount_point.text())]);

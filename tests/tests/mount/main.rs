@@ -86,7 +86,8 @@ fn limited(program: &str, arguments: &[&str]) -> Output {
 /// Runs a shell script in a directory and returns its output.
 fn shell(dir: &Path, script: &str) -> String {
     let output = limited("sh", &["-c", &format!("cd '{}' && {script}", dir.display())]);
-    let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{script} in {}: {}\n{errors}", dir.display(), output.status);
     out.into_owned()
 }
@@ -292,7 +293,8 @@ fn times_depend_only_on_the_content_and_directories_can_be_renamed() {
         return;
     }
     let cluster = Cluster::start(1);
-    let (node, source) = (&cluster.nodes[0], cluster.path("source"));
+    let node = &cluster.nodes[0];
+    let source = cluster.path("source");
     fs::create_dir_all(source.join("old")).expect("a directory");
     let mut times = Vec::new();
     for (number, content) in ["one", "one", "two"].into_iter().enumerate() {

@@ -16,8 +16,8 @@ fn a_lazy_mount_and_its_profile_fetch_single_files() {
         return;
     }
     let (cluster, source, id) = cluster_of(3, |dir| many_files(dir, 1, 300, 20_000));
-    let (mount_point, [second, third]) =
-        (MountPoint::new(&cluster, "mounted"), [1, 2].map(|at| &cluster.nodes[at]));
+    let mount_point = MountPoint::new(&cluster, "mounted");
+    let [second, third] = [1, 2].map(|at| &cluster.nodes[at]);
     let Some(pid) = mount(second, &mount_point, &["--lazy", &id]) else { return };
     let paths: Vec<String> = (0..300).step_by(10).map(numbered_file).collect();
     assert!(paths.iter().all(|path| same_file(&mount_point.0.join(path), &source.join(path))));
@@ -46,7 +46,8 @@ fn a_mount_of_a_new_version_reuses_the_old_one_and_outlives_it() {
         return;
     }
     let (cluster, source, old) = cluster(|dir| many_files(dir, 1, 300, 20_000));
-    let (mount_point, node) = (MountPoint::new(&cluster, "mounted"), &cluster.nodes[1]);
+    let mount_point = MountPoint::new(&cluster, "mounted");
+    let node = &cluster.nodes[1];
     node.ok(&["pin", &old]);
     change_files(&source, 2, [5, 200], 30_000);
     cluster.nodes[0].ok(&["put", text(&source), "--name", "new"]);
@@ -69,7 +70,8 @@ fn a_lazy_mount_fetches_the_pack_if_no_source_offers_single_files() {
         return;
     }
     let (cluster, source, id) = cluster(|dir| many_files(dir, 1, 100, 20_000));
-    let (root, mut holder) = (id.parse::<ObjectId>().expect("an id"), cluster.nodes[0].socket());
+    let root = id.parse::<ObjectId>().expect("an id");
+    let mut holder = cluster.nodes[0].socket();
     let table = local::read(&mut holder, root.blob);
     let pack =
         local::read(&mut holder, Tree::parse(&table).expect("a tree").packs().next().expect("a pack").blob);

@@ -86,8 +86,10 @@ fn each_failure_fires_its_alert_and_is_explained() {
 
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let (reader, dest) = (&cluster.nodes[2], cluster.path("again"));
-        let (id, stop) = (&id, &stop);
+        let reader = &cluster.nodes[2];
+        let dest = cluster.path("again");
+        let id = &id;
+        let stop = &stop;
         scope.spawn(move || generate_traffic(reader, id, &dest, stop));
         let stopped = StopWhenDropped(stop);
         assert_reported(&prometheus, "VeloSourceSlow", reader, "is much slower than its peers");

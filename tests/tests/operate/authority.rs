@@ -153,9 +153,11 @@ fn a_year_passes() {
     clock.set(0);
     let mut cluster = Cluster::start_with(4, &clock.settings());
     cluster.nodes[0].ok(&["cluster", "authority", "add", &cluster.nodes[1].id()]);
-    let (file, dest) = (cluster.path("file"), cluster.path("dest"));
+    let file = cluster.path("file");
+    let dest = cluster.path("dest");
     let old = token(&cluster.nodes[0]);
-    let (mut away, out) = ([false; 4], cluster.nodes[3].id());
+    let mut away = [false; 4];
+    let out = cluster.nodes[3].id();
     for day in (STEP..=15 * STEP).step_by(STEP as usize) {
         clock.set(day);
         match day {

@@ -18,7 +18,8 @@ pub fn http(method: &str, host: &str, path: &str, token: &str, body: &str) -> st
         body.len()
     )?;
     let mut response = BufReader::new(tcp);
-    let (mut line, mut length) = (String::new(), None);
+    let mut line = String::new();
+    let mut length = None;
     while response.read_line(&mut line)? > 2 {
         if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
             length = value.trim().parse().ok();

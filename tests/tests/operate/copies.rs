@@ -24,7 +24,8 @@ fn problems(node: &Node) -> String {
 #[test]
 fn a_prefix_covers_future_names_and_its_writes_wait_for_copies() {
     let mut cluster = Cluster::start(3);
-    let (writer, nodes) = (&cluster.nodes[0], &cluster.nodes);
+    let writer = &cluster.nodes[0];
+    let nodes = &cluster.nodes;
     let copies = |name, version| nodes.iter().filter(|node| has_policy_copy(node, name, version)).count();
     put(&cluster, writer, "models/old", 1);
     assert!(stderr(writer, &["replicate", "models/", "--copies", "2", "--ack", "3"], 2).contains("raise"));
@@ -46,7 +47,8 @@ fn a_prefix_covers_future_names_and_its_writes_wait_for_copies() {
     wait_until("the copies are released", || copies("models/new", 1) == 0);
 
     cluster.nodes[2].stop();
-    let (writer, file) = (&cluster.nodes[0], cluster.path("next"));
+    let writer = &cluster.nodes[0];
+    let file = cluster.path("next");
     random_file(&file, 20, 1000);
     assert!(
         stderr(writer, &["put", text(&file), "--name", "models/prod/a"], 4)
@@ -107,7 +109,8 @@ fn eviction_takes_the_last_copy_last() {
         ..Settings::default()
     });
     cluster.wait_for_members();
-    let (source, small) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let source = &cluster.nodes[0];
+    let small = &cluster.nodes[1];
     put(&cluster, small, "last", 1);
     small.ok(&["unpin", "last"]);
     let names = ["a", "b", "c", "d", "e"];
@@ -171,7 +174,8 @@ fn a_copy_does_not_depend_on_files_in_place() {
     let cluster = Cluster::start(2);
     let [writer, holder] = &cluster.nodes[..] else { unreachable!() };
     for (seed, name) in [(1, "by-policy"), (2, "by-put")] {
-        let (dir, own) = (cluster.path(name), cluster.path("own"));
+        let dir = cluster.path(name);
+        let own = cluster.path("own");
         std::fs::create_dir(&dir).expect("created");
         random_file(&dir.join("weights"), seed, 2 << 20);
         random_file(&own, seed, 2 << 20);
@@ -193,7 +197,8 @@ fn a_copy_does_not_depend_on_files_in_place() {
 #[test]
 fn a_restored_copy_does_not_depend_on_files_in_place() {
     let mut cluster = Cluster::start(2);
-    let (dir, own) = (cluster.path("model"), cluster.path("own"));
+    let dir = cluster.path("model");
+    let own = cluster.path("own");
     std::fs::create_dir(&dir).expect("created");
     random_file(&dir.join("weights"), 1, 2 << 20);
     random_file(&own, 1, 2 << 20);

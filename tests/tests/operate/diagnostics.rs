@@ -8,7 +8,8 @@ use velo_tests::{Cluster, text, wait_until};
 #[test]
 fn a_transfer_is_explained_and_measured() {
     let cluster = Cluster::start(2);
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     many_files(&source.join("small"), 1, 100, 4096);
     random_file(&source.join("large"), 2, 256 << 20);
     let id = cluster.nodes[0].json(&["put", text(&source)])["id"].as_str().expect("an id").to_owned();
@@ -77,7 +78,9 @@ fn a_transfer_is_explained_and_measured() {
 #[test]
 fn a_speed_test_leaves_no_records() {
     let cluster = Cluster::start(2);
-    let (source, node, file) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("file"));
+    let source = &cluster.nodes[0];
+    let node = &cluster.nodes[1];
+    let file = cluster.path("file");
     let records = || -> Vec<u64> {
         let url = format!("http://{}/v1/transfers", node.http().expect("an address"));
         let bearer = format!("Bearer {}", node.token());

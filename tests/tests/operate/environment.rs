@@ -33,7 +33,8 @@ fn passphrase_files_open_new_and_old_backups() {
 fn errors_name_the_proxy_and_the_certificate_authority() {
     let scratch = tempfile::tempdir().expect("a directory");
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
-    let (pem, copy) = (scratch.path().join("tls.pem"), scratch.path().join("copy"));
+    let pem = scratch.path().join("tls.pem");
+    let copy = scratch.path().join("copy");
     let parts = [identity.cert.pem(), identity.signing_key.serialize_pem()];
     fs::write(&pem, parts.map(|part| as_on_windows(&part)).concat()).expect("written");
     // The port of a client refuses connections, and no server can take it.

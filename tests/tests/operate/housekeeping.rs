@@ -38,7 +38,8 @@ fn blobs(node: &Node) -> Vec<(bool, bool)> {
 #[test]
 fn names_policies_and_the_store_are_kept_in_order() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let file = cluster.path("file");
 
     // A policy can be removed by name even after the name has a new version.

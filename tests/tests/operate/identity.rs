@@ -5,7 +5,8 @@ use velo_tests::{Cluster, Node, Settings, wait_until};
 #[test]
 fn a_cloned_node_does_not_start_and_the_original_keeps_working() {
     let cluster = Cluster::start(2);
-    let (first, original) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let first = &cluster.nodes[0];
+    let original = &cluster.nodes[1];
     // If both started within two seconds, either of them may yield.
     wait_until("the original is clearly older", || {
         original.json(&["status"])["status"]["up_ms"].as_u64() > Some(4000)

@@ -10,7 +10,8 @@ use velo_tests::{Cluster, Node, Settings, wait_until};
 
 /// Forwards TCP from a stable name to a changing address, like a Service of Kubernetes.
 fn service(backend: &Arc<Mutex<Option<SocketAddr>>>) -> String {
-    let (listener, backend) = (TcpListener::bind("127.0.0.1:0").expect("a port"), Arc::clone(backend));
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let backend = Arc::clone(backend);
     let name = format!("localhost:{}", listener.local_addr().expect("bound").port());
     thread::spawn(move || {
         for client in listener.incoming().flatten().map(Arc::new) {
@@ -32,7 +33,8 @@ fn members_find_each_other_after_all_addresses_have_changed() {
     let mut cluster = Cluster::start(1);
     let mut host = Node::new(&cluster.path("host"), &Settings::default());
     let authority = &mut cluster.nodes[0];
-    let (backend, token) = (Arc::new(Mutex::new(authority.listen())), join_token(authority));
+    let backend = Arc::new(Mutex::new(authority.listen()));
+    let token = join_token(authority);
     host.up(&["--join", &service(&backend), "--token", &token]);
     wait_until_connected(&[authority, &host]);
 
@@ -65,8 +67,8 @@ fn members_find_each_other_after_all_addresses_have_changed() {
 #[test]
 fn a_token_of_another_cluster_is_an_error() {
     let cluster = Cluster::start(1);
-    let (address, token) =
-        (cluster.nodes[0].listen().expect("an address").to_string(), join_token(&cluster.nodes[0]));
+    let address = cluster.nodes[0].listen().expect("an address").to_string();
+    let token = join_token(&cluster.nodes[0]);
     let mut other = Node::new(&cluster.path("other"), &Settings::default());
     other.up(&["--init"]);
     for command in [["cluster", "join"], ["up", "--join"]] {

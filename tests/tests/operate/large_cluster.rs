@@ -134,7 +134,8 @@ fn rollout(member: u64, bytes_per_s: u64) -> RolloutProgress {
         }
         _ => ((800 + member % 330).min(1000), bytes_per_s, "waiting for the network"),
     };
-    let (failed, received_bytes) = (bytes_per_s == 0, SIZE_BYTES / 1000 * done_permille);
+    let failed = bytes_per_s == 0;
+    let received_bytes = SIZE_BYTES / 1000 * done_permille;
     let straggler = Straggler {
         name: name(member),
         zone: zone(member),
@@ -188,7 +189,8 @@ fn report(member: u64) -> Overview {
             ..Overview::default()
         };
     }
-    let (received, nodes) = (300_000_000 + member * 7919 % 97 * 2_000_000, NodeList::of(&name(member)));
+    let received = 300_000_000 + member * 7919 % 97 * 2_000_000;
+    let nodes = NodeList::of(&name(member));
     let store_free_bytes = if member == 407 { 12_000_000 } else { (900 + member * 31 % 700) * 1_000_000_000 };
     let is_busy = |age: u64| age < 130 + member % 23 || (260 + member % 61..350 + member % 11).contains(&age);
     let local =

@@ -37,7 +37,8 @@ fn measure(node: &Node, count: u32, arguments: &[&str]) -> Value {
     let process = format!("/proc/{}", node.control_pid());
     // This resets the peak of the memory.
     let _ = fs::write(format!("{process}/clear_refs"), "5");
-    let (started, reply) = (Instant::now(), node.json(arguments));
+    let started = Instant::now();
+    let reply = node.json(arguments);
     let status = fs::read_to_string(format!("{process}/status")).expect("velo-control runs");
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default().trim();
     println!(

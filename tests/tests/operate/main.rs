@@ -119,7 +119,8 @@ fn dashboards_and_the_page_show_what_happens() {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (at, node) in cluster.nodes.iter().enumerate().skip(1) {
-            let (dest, stop) = (cluster.path(&format!("dest-{at}")), &stop);
+            let dest = cluster.path(&format!("dest-{at}"));
+            let stop = &stop;
             scope.spawn(move || generate_traffic(node, name, &dest, stop));
         }
         let stopped = StopWhenDropped(&stop);

@@ -50,7 +50,9 @@ fn a_mistyped_name_gets_a_suggestion() {
 #[test]
 fn patterns_that_match_nothing_and_empty_directories_get_warnings() {
     let (cluster, model) = with_model();
-    let (node, dest, empty) = (&cluster.nodes[0], cluster.path("dest"), cluster.path("empty"));
+    let node = &cluster.nodes[0];
+    let dest = cluster.path("dest");
+    let empty = cluster.path("empty");
     let warning =
         said(node, &["put", &model, "--name", "m", "--exclude", "*.{pt,env}", "--exclude", "*.evn"], 0);
     assert_eq!(warning.matches("matches no file").count(), 1, "{warning}");
@@ -81,7 +83,8 @@ fn an_invalid_reference_is_explained_as_what_it_resembles() {
 #[test]
 fn a_file_in_place_of_a_name_and_a_mistyped_prefix_are_pointed_out() {
     let (cluster, model) = with_model();
-    let (node, dest) = (&cluster.nodes[0], cluster.path("dest"));
+    let node = &cluster.nodes[0];
+    let dest = cluster.path("dest");
     node.ok(&["put", &model, "--name", "models/m"]);
     let remedy = said(node, &["get", "models/m/c.json", text(&dest)], 3);
     assert!(remedy.contains("`velo get models/m DEST --path c.json`"), "{remedy}");

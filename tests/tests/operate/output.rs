@@ -72,7 +72,8 @@ fn assert_fits(displayed: &str) {
 #[test]
 fn ls_shows_old_versions_under_their_name() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let ids = [1, 2, 3].map(|version| {
         let id = publish(&cluster, "model", version, MIB);
         if version != 2 {
@@ -93,7 +94,8 @@ fn ls_shows_old_versions_under_their_name() {
 #[test]
 fn ls_and_status_hide_the_parts_of_repositories() {
     let cluster = Cluster::start(1);
-    let (node, origin) = (&cluster.nodes[0], cluster.path("origin.git"));
+    let node = &cluster.nodes[0];
+    let origin = cluster.path("origin.git");
     let mut author = Author::new(&cluster.path("work.git"), 1);
     author.write("main", 3);
     git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
@@ -119,7 +121,8 @@ fn doctor_and_status_report_the_settings_of_the_running_node() {
     let mut cluster = Cluster::start(1);
     let disks = ["disk1", "disk2"].map(|name| cluster.path(name));
     disks.iter().for_each(|dir| fs::create_dir(dir).expect("a directory"));
-    let (away, dirs) = (cluster.path("away"), format!("store.dirs={},{}", text(&disks[0]), text(&disks[1])));
+    let away = cluster.path("away");
+    let dirs = format!("store.dirs={},{}", text(&disks[0]), text(&disks[1]));
     let node = &mut cluster.nodes[0];
     let doctor = |node: &Node| String::from_utf8(node.run(&["doctor"]).stdout).expect("UTF-8");
     assert!(!doctor(node).contains("rate limits"));
@@ -217,7 +220,8 @@ fn the_policy_of_an_old_version_is_pointed_out() {
 #[test]
 fn repo_names_a_working_tree_and_a_stopped_primary() {
     let mut cluster = Cluster::start(2);
-    let (work, bare) = (cluster.path("work"), cluster.path("bare.git"));
+    let work = cluster.path("work");
+    let bare = cluster.path("bare.git");
     git(cluster.scratch.path(), &["init", "--quiet", text(&work)]);
     let refused = cluster.nodes[0].run(&["repo", "add", text(&work), "--name", "project"]);
     let message = String::from_utf8_lossy(&refused.stderr);
@@ -278,7 +282,8 @@ fn long_names_keep_their_tag_in_a_terminal() {
         return skip("tables in a terminal: script is missing");
     }
     let cluster = Cluster::start(1);
-    let (node, file) = (&cluster.nodes[0], cluster.path("file"));
+    let node = &cluster.nodes[0];
+    let file = cluster.path("file");
     for (seed, tag) in [(1, "prod"), (2, "staging")] {
         random_file(&file, seed, 1000);
         put(node, &file, &format!("models/an-organisation/Meta-Llama-3.1-70B-Instruct-FP8:{tag}"));

@@ -45,7 +45,8 @@ fn rollouts_report_their_savings() {
     cluster.join(&settings("second", "ams", ""));
     cluster.wait_for_members();
     let [trainer, first, second] = &cluster.nodes[..] else { unreachable!() };
-    let (folder, path) = (cluster.path("model"), cluster.path("model/weights"));
+    let folder = cluster.path("model");
+    let path = cluster.path("model/weights");
     std::fs::create_dir(&folder).expect("a directory");
     weights_file(&path, 1, BYTES);
     let id = trainer.json(&["put", text(&folder), "--name", "model"])["id"].clone();

@@ -57,7 +57,8 @@ fn one_version_is_erased_everywhere_also_on_a_node_that_returns() {
     let Some(cache) = redis("password") else { return skip("the purge of a cache: there is no Redis") };
     let extra = format!("[cache]\nurl = \"redis://:password@{}\"\ndeadline_ms = 5000\n", cache.address);
     let mut cluster = Cluster::start_with(3, &Settings { extra, ..Settings::default() });
-    let (folder, copy) = (cluster.path("folder"), cluster.path("copy"));
+    let folder = cluster.path("folder");
+    let copy = cluster.path("copy");
     write_version(&folder, true);
     let leaked =
         cluster.nodes[0].json(&["put", text(&folder), "--name", "model", "--copies", "3"])["id"].clone();
@@ -72,7 +73,8 @@ fn one_version_is_erased_everywhere_also_on_a_node_that_returns() {
     write_version(&folder, false);
     cluster.nodes[0].ok(&["put", text(&folder), "--name", "model", "--base", "model"]);
 
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     assert!(stderr(b, &["purge", "model@1"], 2).contains("--yes"));
     let plan = purge(b, &["model@1", "--dry-run"], 0);
     assert!(on(&plan, b)["bytes"].as_u64() > Some(5 << 20) && cluster.nodes.iter().all(has_secret), "{plan}");
@@ -145,7 +147,8 @@ fn a_name_is_erased_except_for_other_names_users_files_and_later_puts() {
 #[test]
 fn uploads_small_files_and_held_content_are_erased() {
     let cluster = Cluster::start_with(2, &bucket::settings());
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     std::fs::write(cluster.path("small"), secret(300)).expect("written");
     a.ok(&["put", text(&cluster.path("small")), "--name", "small"]);
     std::fs::write(cluster.path("large"), secret(2 << 20)).expect("written");

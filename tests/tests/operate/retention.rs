@@ -18,7 +18,8 @@ pub fn put(cluster: &Cluster, node: &Node, name: &str, seed: u64) -> String {
 }
 
 pub fn assert_content(cluster: &Cluster, node: &Node, what: &str, seed: u64) {
-    let (expected, copy) = (cluster.path("expected"), cluster.path("copy"));
+    let expected = cluster.path("expected");
+    let copy = cluster.path("copy");
     random_file(&expected, seed, 2 * MIB);
     node.ok(&["get", what, text(&copy), "--no-keep"]);
     assert!(same_file(&expected, &copy), "{what}");
@@ -64,7 +65,8 @@ fn versions_beyond_ten_can_be_read_restored_and_pruned() {
     cluster.nodes[0].up(&[]);
     cluster.wait_for_members();
     cluster.wait_for_names("model");
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     assert_eq!(b.json(&["ref", "log", "model"])["ref"]["history"].as_array().map(Vec::len), Some(14));
     assert_content(&cluster, b, "model@2", 2);
     assert!(stderr(b, &["stat", "model@15"], 3).contains("does not exist"));
@@ -101,7 +103,8 @@ fn versions_beyond_ten_can_be_read_restored_and_pruned() {
 #[test]
 fn a_rule_keeps_the_last_versions_and_those_with_other_names() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     b.ok(&["ref", "keep", "runs/", "--versions", "3"]);
     b.ok(&["ref", "keep", "runs/all", "--younger-than", "1d"]);
     wait_until("the rules have arrived", || {
@@ -167,7 +170,9 @@ fn a_copy_that_was_deleted_by_hand_does_not_count_and_is_fetched_again() {
 #[test]
 fn removing_one_version_spares_the_files_of_a_cached_one() {
     let cluster = Cluster::start(1);
-    let (node, model, copy) = (&cluster.nodes[0], cluster.path("model"), cluster.path("copy"));
+    let node = &cluster.nodes[0];
+    let model = cluster.path("model");
+    let copy = cluster.path("copy");
     std::fs::create_dir(&model).expect("a folder");
     random_file(&model.join("base"), 0, 3 * MIB);
     for (seed, name) in [(1, "model:v1"), (2, "model:v2")] {
@@ -202,8 +207,8 @@ fn an_expired_version_that_is_put_again_stays_until_it_has_its_name() {
 #[test]
 fn the_last_use_survives_a_restart_and_is_not_changed_by_looking() {
     let mut cluster = Cluster::start(1);
-    let (folder, start_ms) =
-        (cluster.path("folder"), std::time::UNIX_EPOCH.elapsed().expect("a clock").as_millis() as u64);
+    let folder = cluster.path("folder");
+    let start_ms = std::time::UNIX_EPOCH.elapsed().expect("a clock").as_millis() as u64;
     velo_tests::content::many_files(&folder, 1, 3, 1000);
     cluster.nodes[0].ok(&["put", text(&folder), "--name", "folder"]);
     let used_ms = |node: &Node| node.json(&["du", "folder"])["items"][0]["used_ms"].as_u64().expect("a time");
@@ -225,7 +230,8 @@ fn fetches_that_fit_only_one_after_the_other_take_turns() {
             .to_owned();
     cluster.join(&velo_tests::Settings { extra, ..Default::default() });
     cluster.wait_for_members();
-    let (source, small) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let source = &cluster.nodes[0];
+    let small = &cluster.nodes[1];
     for (seed, name, shards) in [(0, "a", 3), (10, "b", 3), (20, "c", 3), (30, "d", 3), (40, "too-large", 5)]
     {
         std::fs::create_dir(cluster.path(name)).expect("a folder");
@@ -247,7 +253,9 @@ fn fetches_that_fit_only_one_after_the_other_take_turns() {
 #[test]
 fn commands_find_a_version_that_is_stored_as_a_delta_and_name_the_files_of_git() {
     let cluster = Cluster::start(2);
-    let (a, b, image) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("image"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let image = cluster.path("image");
     random_file(&image, 1, 4 * MIB);
     a.ok(&["vm", "put", text(&image), "--name", "vm"]);
     std::fs::write(&image, [&b"changed"[..], &std::fs::read(&image).expect("read")[7..]].concat())
@@ -285,7 +293,8 @@ fn the_remains_of_an_interrupted_get_are_shown_and_pruned() {
     let extra = "[net.limits]\ndownload = \"8Mbit/s\"\n".to_owned();
     cluster.join(&velo_tests::Settings { extra, ..Default::default() });
     cluster.wait_for_members();
-    let (file, dest) = (cluster.path("file"), cluster.path("dest"));
+    let file = cluster.path("file");
+    let dest = cluster.path("dest");
     let [source, slow] = &cluster.nodes[..] else { unreachable!() };
     random_file(&file, 1, 128 * MIB);
     source.ok(&["put", text(&file), "--name", "model"]);

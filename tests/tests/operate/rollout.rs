@@ -27,7 +27,8 @@ fn publish(cluster: &Cluster, step: u8) -> String {
 
 /// Returns the row of a node in the status that the first node prints.
 fn row(cluster: &Cluster, index: usize) -> Value {
-    let (status, id) = (cluster.nodes[0].json(&["replicate", "status", NAME]), cluster.nodes[index].id());
+    let status = cluster.nodes[0].json(&["replicate", "status", NAME]);
+    let id = cluster.nodes[index].id();
     let rows = status["rollout"]["nodes"].as_array().expect("a list");
     rows.iter().find(|row| row["node"] == id).cloned().unwrap_or_default()
 }
@@ -96,7 +97,8 @@ fn targets_follow_a_name_and_release_old_versions() {
 #[test]
 fn two_names_share_the_pin_of_one_version() {
     let cluster = Cluster::start(1);
-    let (node, first) = (&cluster.nodes[0], publish(&cluster, 1));
+    let node = &cluster.nodes[0];
+    let first = publish(&cluster, 1);
     node.ok(&["ref", "set", "stable", &first]);
     for name in ["stable", NAME] {
         node.ok(&["replicate", name, "--follow"]);

@@ -22,7 +22,8 @@ fn limits_begin_and_end_during_a_transfer() {
     let mut cluster = Cluster::start(1);
     cluster.join(&Settings { extra: "[node]\nzone = \"far\"\n".into(), ..Settings::default() });
     cluster.wait_for_members();
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     let [sender, receiver] = &cluster.nodes[..] else { unreachable!() };
     let limits =
         [(sender, "upload", "1Mbit/s"), (receiver, "download", "1Mbit/s"), (receiver, "zones", "*=1Mbit/s")];

@@ -10,7 +10,8 @@ fn warming_all_nodes_skips_a_node_that_is_no_target() {
     let mut cluster = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
     cluster.join(&Settings::default());
     cluster.wait_for_members();
-    let (model, host) = (cluster.path("model"), &cluster.nodes[1]);
+    let model = cluster.path("model");
+    let host = &cluster.nodes[1];
     random_file(&model, 1, 3 << 20);
     let put = host.json(&["put", text(&model)]);
     let warmed = host.json(&["warm", put["id"].as_str().expect("an id"), "--nodes", "all"]);
@@ -39,7 +40,8 @@ fn an_ephemeral_node_follows_rollouts_but_is_not_missed() {
         .join(&Settings { extra: "[node]\nephemeral = true\n".to_owned(), ..Settings::default() })
         .id();
     cluster.wait_for_members();
-    let (model, host) = (cluster.path("model"), &cluster.nodes[0]);
+    let model = cluster.path("model");
+    let host = &cluster.nodes[0];
     random_file(&model, 1, 3 << 20);
     let id = host.json(&["put", text(&model), "--name", "model:1"])["id"].clone();
     host.ok(&["replicate", "model:1", "--follow"]);

@@ -246,7 +246,8 @@ impl Subject {
     /// Metrics with their types and labels.
     pub fn metrics(&self) -> BTreeSet<String> {
         let (_, _, body) = self.http("GET", "/metrics");
-        let (mut found, mut family) = (BTreeSet::new(), String::new());
+        let mut found = BTreeSet::new();
+        let mut family = String::new();
         for line in String::from_utf8(body).expect("UTF-8").lines() {
             if let Some(of) = line.strip_prefix("# TYPE ") {
                 found.insert(of.to_owned());

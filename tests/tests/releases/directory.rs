@@ -33,7 +33,8 @@ fn assert_complete(release: &Release, node: &Node) {
     }
     assert_eq!(names.keys().collect::<Vec<_>>(), expected);
 
-    let (tree, image) = (node.dir.join("tree"), node.dir.join("image"));
+    let tree = node.dir.join("tree");
+    let image = node.dir.join("image");
     node.ok(&["get", "models/test:1", text(&tree)]);
     let files = listing(&tree).values().filter(|(kind, ..)| *kind == 'f').count();
     assert_eq!(files, 52);
@@ -52,7 +53,8 @@ fn assert_complete(release: &Release, node: &Node) {
     wait_until("its copy is there", || node.json(&["replicate", "status"])["policies"][0]["present"] == 1);
     assert!(node.socket().pins().expect("velod answers").len() > 1, "the pin and what the policy keeps");
     if release.version != FIRST.version {
-        let (source, copy) = (node.dir.join(IN_PLACE), node.dir.join("copy"));
+        let source = node.dir.join(IN_PLACE);
+        let copy = node.dir.join("copy");
         let hash = blake3::hash(&std::fs::read(&source).expect("the file in place"));
         node.ok(&["get", &format!("blob:{hash}"), text(&copy)]);
         assert!(same_file(&source, &copy));
@@ -129,7 +131,8 @@ fn a_directory_whose_certificate_has_ended_opens_too() {
 
 /// Everything in a directory: its path, mode, time of change and content.
 fn everything(dir: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, blake3::Hash)> {
-    let (mut found, mut folders) = (BTreeMap::new(), vec![dir.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut folders = vec![dir.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(&folder).expect("readable") {
             let path = entry.expect("an entry").path();

@@ -43,7 +43,8 @@ fn backups_and_a_lost_authority() {
     let mut cluster = Cluster::start(2);
     let scratch = cluster.scratch.path().to_owned();
     std::fs::write(scratch.join("passphrase"), "correct horse").expect("written");
-    let (source, dest) = (scratch.join("source"), scratch.join("dest"));
+    let source = scratch.join("source");
+    let dest = scratch.join("dest");
     many_files(&source.join("small"), 1, 20, 1000);
     random_file(&source.join("large"), 1, 3 << 20);
     let put = cluster.nodes[1].json(&["put", text(&source), "--name", "models/m:1"]);

@@ -31,7 +31,8 @@ impl<'a> Fleet<'a> {
     /// Puts something on one node and gets it on another by its name. The cluster is to keep two copies.
     fn exchange(&self, name: &str, from: usize, to: usize, seed: u64) {
         let place = |what: &str| self.scratch.join(format!("{}-{what}", name.replace(['/', ':'], "-")));
-        let (source, dest) = (place("source"), place("dest"));
+        let source = place("source");
+        let dest = place("dest");
         many_files(&source.join("small"), seed, 20, 4096);
         random_file(&source.join("large"), seed, 3 << 20);
         let id = {
@@ -96,7 +97,8 @@ fn upgrade_in_order(order: [usize; NODES], acknowledgement: &str) {
     };
     let mut cluster = Cluster::start_with(NODES, &older);
     let scratch = cluster.scratch.path().to_owned();
-    let (origin, mut author) = (scratch.join("origin.git"), Author::new(&scratch.join("work.git"), 1));
+    let origin = scratch.join("origin.git");
+    let mut author = Author::new(&scratch.join("work.git"), 1);
     author.write("main", 20);
     git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
     cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", REPOSITORY, "--ack", acknowledgement]);
@@ -190,12 +192,14 @@ fn pieces_are_coded_only_in_formats_that_the_last_release_reads() {
         cluster.join(&settings(zone, Some(older.clone())));
         cluster.wait_for_members();
         for (from, to) in [(0, 1), (1, 0)] {
-            let (sender, receiver) = (&cluster.nodes[from], &cluster.nodes[to]);
+            let sender = &cluster.nodes[from];
+            let receiver = &cluster.nodes[to];
             let [lines, weights] = ["lines", "weights"].map(|name| cluster.path(&format!("{name}-{from}")));
             std::fs::write(&lines, format!("a line of node {from}\n").repeat(50_000)).expect("free space");
             weights_file(&weights, from as u64, 3 << 20);
             for source in [lines, weights] {
-                let (put, dest) = (sender.json(&["put", text(&source)]), source.with_extension("copy"));
+                let put = sender.json(&["put", text(&source)]);
+                let dest = source.with_extension("copy");
                 receiver.ok(&["get", put["id"].as_str().expect("an id"), text(&dest)]);
                 assert!(same_file(&source, &dest));
             }
@@ -215,8 +219,10 @@ fn both_releases_use_each_others_tensor_deltas() {
     let mut cluster = Cluster::start(1);
     cluster.join(&Settings { executable: Some(executable), ..Settings::default() });
     cluster.wait_for_members();
-    let (model, dest) = (cluster.path("model"), cluster.path("dest"));
-    let (new, old) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let model = cluster.path("model");
+    let dest = cluster.path("dest");
+    let new = &cluster.nodes[0];
+    let old = &cluster.nodes[1];
     std::fs::create_dir(&model).expect("a directory");
     let mut tensors = [Tensor::random("weight", 1, 1 << 20)];
     safetensors::write(&model.join("model.safetensors"), "", &tensors);

@@ -14,7 +14,8 @@ fn the_last_release_exchanges_versions_and_opens_an_expanded_store() {
     let mut cluster = Cluster::start(1);
     cluster.join(&Settings { executable: Some(executable.clone()), ..Settings::default() });
     cluster.wait_for_members();
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     let [new, old] = &mut cluster.nodes[..] else { panic!("two nodes") };
     let format = |node: &Node| fs::read(node.dir.join("data/format")).expect("a file")[0];
     let get = |node: &Node, id: &str| {

@@ -86,7 +86,8 @@ fn rollouts_are_shared_and_repaired() {
 fn an_upgrade_keeps_the_pins_and_carries_out_the_purges_that_it_missed() {
     in_both_directions([&Settings::default(); 2], |cluster| {
         let old = cluster.nodes.iter().position(|node| node.executable.is_some()).expect("one node");
-        let (earlier, current) = (&cluster.nodes[old], &cluster.nodes[1 - old]);
+        let earlier = &cluster.nodes[old];
+        let current = &cluster.nodes[1 - old];
         let kept: Vec<String> = (1..=12).map(|seed| put(earlier, "models/kept", seed)).collect();
         let leaked = put(earlier, "leaked", 20);
         cluster.wait_for_names("");

@@ -107,8 +107,10 @@ fn configurations_mean_what_they_meant() {
 #[ignore = "describes a new release: docs/development.md says how"]
 fn record() {
     let variable = |name: &str| std::env::var_os(name).unwrap_or_else(|| panic!("{name} is not set"));
-    let (velo, to) = (variable("VELO_RELEASED"), variable("VELO_RECORD"));
-    let (velo, to) = (Path::new(&velo), Path::new(&to));
+    let velo = variable("VELO_RELEASED");
+    let to = variable("VELO_RECORD");
+    let velo = Path::new(&velo);
+    let to = Path::new(&to);
     let subject = Subject::new(Some(velo.to_owned()));
     let routes = std::fs::read_to_string(to.join("routes.txt")).map_or_else(
         |_| known_routes(),

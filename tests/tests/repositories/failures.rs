@@ -128,8 +128,8 @@ fn a_push_is_one_update_and_no_git_setting_bypasses_the_hook() {
 
     let before = updates(&cluster);
     let main = git(author.dir(), &["rev-parse", "main"]);
-    let (tags, list) =
-        ((0..300).map(|tag| format!("create refs/tags/t{tag} {main}\n")), cluster.path("tags"));
+    let tags = (0..300).map(|tag| format!("create refs/tags/t{tag} {main}\n"));
+    let list = cluster.path("tags");
     std::fs::write(&list, tags.collect::<String>()).expect("written");
     let mut command = git_command(author.dir());
     command.args(["update-ref", "--stdin"]).stdin(std::fs::File::open(&list).expect("written"));
@@ -193,7 +193,8 @@ fn a_split_brain_keeps_both_histories() {
     author.write("main", 10);
     git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
     cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", "project"]);
-    let (second, third) = (copy(&cluster.nodes[1]), copy(&cluster.nodes[2]));
+    let second = copy(&cluster.nodes[1]);
+    let third = copy(&cluster.nodes[2]);
     wait_until("the replicas are there", || {
         [&second, &third].iter().all(|copy| copy.is_dir() && refs(copy) == refs(&origin))
     });
@@ -223,8 +224,8 @@ fn a_split_brain_keeps_both_histories() {
     git(author.dir(), &["branch", "--force", "there", "main"]);
     author.write("there", 2);
     author.write("here", 2);
-    let (there, here) =
-        (git(author.dir(), &["rev-parse", "there"]), git(author.dir(), &["rev-parse", "here"]));
+    let there = git(author.dir(), &["rev-parse", "there"]);
+    let here = git(author.dir(), &["rev-parse", "here"]);
     for (at, to, refspec) in
         [(0, &origin, "+here:main"), (1, &second, "there:main"), (0, &origin, "here:alone")]
     {
@@ -255,7 +256,8 @@ fn a_split_brain_keeps_both_histories() {
 #[test]
 fn a_name_that_is_added_again_is_not_cleaned_up_as_removed() {
     let cluster = Cluster::start(2);
-    let (mut author, origin) = (Author::new(&cluster.path("work.git"), 1), cluster.path("origin.git"));
+    let mut author = Author::new(&cluster.path("work.git"), 1);
+    let origin = cluster.path("origin.git");
     author.write("main", 5);
     git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
     let node = &cluster.nodes[0];

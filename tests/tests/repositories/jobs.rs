@@ -25,7 +25,9 @@ fn follow(site: &Site, path: &str, options: &[&str]) -> Arc<Forge> {
 #[test]
 fn jobs_list_only_their_own_refs_and_share_packs() {
     let site = Site::start(2, "");
-    let (forge, node, url) = (follow(&site, "/team/app", &[]), &site.cluster.nodes[1], site.url(1, "a:1@"));
+    let forge = follow(&site, "/team/app", &[]);
+    let node = &site.cluster.nodes[1];
+    let url = site.url(1, "a:1@");
     site.git(&format!("clone {url} first"));
     let (listings, packs) = {
         let state = forge.state.lock();
@@ -78,7 +80,8 @@ fn jobs_list_only_their_own_refs_and_share_packs() {
 #[test]
 fn a_maximum_age_hides_neither_new_refs_nor_pushes() {
     let site = Site::start(1, "");
-    let (_forge, url) = (follow(&site, "/team/app", &["--max-age", "1h"]), site.url(0, "a:1@"));
+    let _forge = follow(&site, "/team/app", &["--max-age", "1h"]);
+    let url = site.url(0, "a:1@");
     site.git(&format!("clone {url} clone"));
     let old = site.git(&format!("ls-remote {url}"));
     site.git("-C forge/team/app.git update-ref refs/pipelines/1 main");
@@ -91,7 +94,8 @@ fn a_maximum_age_hides_neither_new_refs_nor_pushes() {
 #[test]
 fn names_and_refusals_are_those_of_the_forge() {
     let site = Site::start(1, "");
-    let (forge, node) = (follow(&site, "/team", &["--on-demand"]), &site.cluster.nodes[0]);
+    let forge = follow(&site, "/team", &["--on-demand"]);
+    let node = &site.cluster.nodes[0];
     let url = |user, name| site.url(0, user).replace("app", name);
     for name in ["WebApp", "c++", "new"] {
         site.git(&format!("clone --bare work forge/team/{name}.git"));
@@ -179,8 +183,9 @@ fn the_operators_secret_reads_listed_mirrors_only_in_an_outage() {
 #[test]
 fn a_changed_token_file_is_read_again_and_a_full_budget_adds_no_mirror() {
     let site = Site::start(1, "on_demand_cache = '1KiB'\n");
-    let (forge, node, token) =
-        (Forge::start(&site.cluster.path("forge")), &site.cluster.nodes[0], site.path("token"));
+    let forge = Forge::start(&site.cluster.path("forge"));
+    let node = &site.cluster.nodes[0];
+    let token = site.path("token");
     fs::write(&token, "1\n").expect("written");
     let url = forge.url.replace("://", "://m@") + "/team";
     node.ok(&["repo", "add", &url, "--follow", "--on-demand", "--token-file", &token]);
@@ -207,7 +212,8 @@ fn a_removed_mirror_frees_the_lfs_files_that_nobody_else_has_pinned() {
     if !site.track_lfs() {
         return;
     }
-    let (node, contents) = (&site.cluster.nodes[0], [1, 2, 3].map(|byte| vec![byte; 200_000]));
+    let node = &site.cluster.nodes[0];
+    let contents = [1, 2, 3].map(|byte| vec![byte; 200_000]);
     for (name, content) in ["before.bin", "after.bin", "own.bin"].into_iter().zip(&contents) {
         site.push(name, content);
     }

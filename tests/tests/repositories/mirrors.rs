@@ -83,7 +83,8 @@ fn a_private_mirror_is_current_and_checks_access() {
 #[test]
 fn credentials_that_read_a_public_repository_do_not_open_later_private_commits() {
     let site = Site::start(1, "");
-    let (forge, node) = (Forge::start(&site.cluster.path("forge")), &site.cluster.nodes[0]);
+    let forge = Forge::start(&site.cluster.path("forge"));
+    let node = &site.cluster.nodes[0];
     site.push("file", b"public");
     let upstream = forge.url.replace("://", "://m:1@") + "/team/app";
     node.ok(&["repo", "add", &upstream, "--follow", "--interval", "0s"]);
@@ -105,7 +106,8 @@ fn credentials_that_read_a_public_repository_do_not_open_later_private_commits()
 #[test]
 fn organisations_and_first_clones_create_mirrors() {
     let site = Site::start(1, "");
-    let (forge, node) = (Forge::start(&site.cluster.path("forge")), &site.cluster.nodes[0]);
+    let forge = Forge::start(&site.cluster.path("forge"));
+    let node = &site.cluster.nodes[0];
     site.git("init --bare forge/team/.github.git");
     forge.state.lock().is_limited = true;
     for (name, option) in [("hub", "--org=github"), ("lab", "--org=gitlab"), ("team", "--on-demand")] {

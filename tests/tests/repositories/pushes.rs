@@ -188,9 +188,11 @@ fn pushes_to_a_replica_are_forwarded_and_velo_urls_lead_to_it() {
     let (origin, _) = begin(&cluster, 10);
     wait_for_all(&cluster, &origin);
     // As `git-remote-velo` on the PATH, for the second node.
-    let (helper, replica) = (cluster.path("bin/git-remote-velo"), &cluster.nodes[1]);
+    let helper = cluster.path("bin/git-remote-velo");
+    let replica = &cluster.nodes[1];
     std::fs::create_dir(cluster.path("bin")).expect("a directory");
-    let (velo, data) = (velo_executable(), replica.dir.join("data"));
+    let velo = velo_executable();
+    let data = replica.dir.join("data");
     let script = format!(
         "#!/bin/sh\nexec {} --data-dir {} repo remote-helper \"$@\"\n",
         velo.display(),

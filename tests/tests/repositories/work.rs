@@ -19,8 +19,8 @@ impl Site {
             "[repositories]\nlisten = \"127.0.0.1:0\"\npack_cache = \"64MiB\"\nmirror_wait_s = 60\n{keys}"
         );
         let site = Self { cluster: Cluster::start_with(nodes, &Settings { extra, ..Settings::default() }) };
-        let (helper, data) =
-            (site.cluster.path("git-remote-velo"), site.cluster.nodes[nodes - 1].dir.join("data"));
+        let helper = site.cluster.path("git-remote-velo");
+        let data = site.cluster.nodes[nodes - 1].dir.join("data");
         let script = format!(
             "#!/bin/sh\nexec {:?} --data-dir {data:?} repo remote-helper \"$@\"\n",
             velo_executable()

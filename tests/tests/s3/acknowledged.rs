@@ -29,7 +29,9 @@ fn write_until_killed(
     (successes, is_killed): (&AtomicUsize, &AtomicBool),
     write: impl Fn(&str, Option<&[u8]>) -> bool,
 ) -> Allowed {
-    let (mut random, mut allowed, started) = (SmallRng::seed_from_u64(seed), Allowed::new(), Instant::now());
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut allowed = Allowed::new();
+    let started = Instant::now();
     while !is_killed.load(Relaxed) && started.elapsed() < 2 * TIMEOUT {
         let key = &keys[random.random_range(0..keys.len())];
         let value = (!key.contains(':') || random.random_bool(0.85)).then(|| random_content(&mut random));
@@ -46,7 +48,8 @@ fn write_until_killed(
 
 /// Returns the allowed values of the objects, and those of the names.
 fn write_and_kill(writer: &Node, seed: u64) -> [Allowed; 2] {
-    let ([uploads, puts], is_killed) = (&[0, 0].map(AtomicUsize::new), &AtomicBool::new(false));
+    let [uploads, puts] = &[0, 0].map(AtomicUsize::new);
+    let is_killed = &AtomicBool::new(false);
     let upload = |key: &str, value: Option<&[u8]>| {
         let method = if value.is_some() { "PUT" } else { "DELETE" };
         matches!(bucket::request(writer, method, key, value.unwrap_or_default()).0, 200 | 204)
@@ -95,7 +98,8 @@ fn trial(cluster: &mut Cluster, settings: &Settings, seed: u64) -> usize {
     writer.kill();
     std::fs::remove_dir_all(&writer.dir).expect("removed");
 
-    let (reader, copy) = (&cluster.nodes[seed as usize % 3], cluster.path(&format!("copy{seed}")));
+    let reader = &cluster.nodes[seed as usize % 3];
+    let copy = cluster.path(&format!("copy{seed}"));
     for (key, allowed) in &objects {
         let mut response = (0, String::new(), Vec::new());
         wait_until(&format!("{key} can be read"), || {

@@ -64,7 +64,8 @@ fn read_bytes(cluster: &Cluster) -> u64 {
 fn boto3_reads_buckets_and_names_through_every_node() {
     let (Some(bucket), Some(python)) = (s3(), python(&["boto3"])) else { return };
     let cluster = Cluster::start_with(2, &s3_endpoint(&bucket, &format!("{READER}{WRITER}")));
-    let (folder, single) = (cluster.path("folder"), cluster.path("single"));
+    let folder = cluster.path("folder");
+    let single = cluster.path("single");
     std::fs::create_dir_all(folder.join("sub dir")).expect("folders");
     std::fs::write(folder.join("sub dir/small"), b"small").expect("written");
     random_file(&folder.join("large"), 1, 9 << 20);
@@ -76,7 +77,8 @@ fn boto3_reads_buckets_and_names_through_every_node() {
             [&endpoint(&cluster, index), &bucket.url(), text(&folder), text(&single), &index.to_string()];
         run(&cluster, &python, "read.py", &arguments);
     }
-    let (read, content) = (read_bytes(&cluster), 20_000_000 + (5 << 20) + 1000 + 5);
+    let read = read_bytes(&cluster);
+    let content = 20_000_000 + (5 << 20) + 1000 + 5;
     assert!(read <= max_read_bytes(content), "{read} of {content}");
 }
 
@@ -86,7 +88,8 @@ fn the_write_key_uploads_to_names_and_buckets() {
     let mut cluster = Cluster::start_with(1, &s3_endpoint(&bucket, &format!("{READER}{WRITER}")));
     cluster.join(&s3_endpoint(&bucket, READER));
     cluster.wait_for_members();
-    let (first, second) = (endpoint(&cluster, 0), endpoint(&cluster, 1));
+    let first = endpoint(&cluster, 0);
+    let second = endpoint(&cluster, 1);
     let folder = cluster.path("written");
     std::fs::create_dir(&folder).expect("a folder");
     run(&cluster, &python, "write.py", &[&first, &second, &bucket.url(), text(&folder)]);
@@ -115,7 +118,8 @@ fn programs_read_a_bucket_through_two_nodes_and_it_is_read_once() {
         full().then(|| velo_tests::services::python(&["runai-model-streamer", "runai-model-streamer-s3"]));
     add("runai", python_of_loader.flatten());
     let cluster = Cluster::start_with(2, &s3_endpoint(&bucket, READER));
-    let (scratch, count) = (cluster.path("clients"), if full() { "10000" } else { "0" });
+    let scratch = cluster.path("clients");
+    let count = if full() { "10000" } else { "0" };
     let mut arguments = vec![bucket.url(), text(&scratch).to_owned(), "fill".to_owned(), count.to_owned()];
     let content: u64 =
         run(&cluster, &python, "clients.py", &arguments.iter().map(String::as_str).collect::<Vec<_>>())

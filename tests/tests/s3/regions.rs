@@ -23,7 +23,9 @@ fn reads_writes_and_the_origin_follow_a_bucket_to_its_region() {
     let mut settings = s3_endpoint(&regional, &format!("{READER}{WRITER}"));
     settings.extra = settings.extra.replace("[origin]\n", "[origin]\nurl = \"s3://origin/store\"\n");
     let cluster = Cluster::start_with(1, &settings);
-    let (node, file, copy) = (&cluster.nodes[0], cluster.path("file"), cluster.path("copy"));
+    let node = &cluster.nodes[0];
+    let file = cluster.path("file");
+    let copy = cluster.path("copy");
     node.ok(&["get", "s3://models/file", text(&copy)]);
     assert_eq!(std::fs::read(&copy).expect("the copy"), b"content");
     for (name, size_bytes) in [("small", 100), ("large", 4 << 20)] {

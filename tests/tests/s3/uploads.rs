@@ -54,7 +54,8 @@ fn concurrent_uploads_are_visible_at_once_and_survive_kills() {
     cluster.nodes[0].ok(&["put", text(&expected.0), "--name", "run:1"]);
     std::thread::scope(|scope| {
         for rank in 0..3 {
-            let (nodes, expected) = (&cluster.nodes, &expected);
+            let nodes = &cluster.nodes;
+            let expected = &expected;
             scope.spawn(move || {
                 for size_bytes in [0, 1, 20_000, 300_000] {
                     let path = format!("{rank}-{size_bytes}");
@@ -105,7 +106,8 @@ fn replicated_uploads_outlive_their_writer() {
 fn old_versions_are_deleted_after_a_restart_unless_they_are_in_use() {
     let mut cluster = Cluster::start_with(2, &bucket::settings());
     let expected = Expected(cluster.path("expected"));
-    let (writer, mut mount) = (&cluster.nodes[0], cluster.nodes[1].socket());
+    let writer = &cluster.nodes[0];
+    let mut mount = cluster.nodes[1].socket();
     let small = expected.upload(writer, "small", 1000);
     let [pinned, mounted, unused, current] = [0, 1, 2, 3].map(|version| {
         let blob = BlobId::of(&expected.upload(writer, "large", 200_000 + version));
@@ -165,7 +167,8 @@ fn a_writer_keeps_its_small_objects_when_another_node_publishes() {
     let ids = [0, 1].map(|index| cluster.nodes[index].socket().node());
     let leader = coordinator(&"run:1".parse().expect("a name"), ids);
     cluster.nodes.sort_by_key(|node| Some(node.socket().node()) == leader);
-    let (expected, writer) = (Expected(cluster.path("expected")), &cluster.nodes[0]);
+    let expected = Expected(cluster.path("expected"));
+    let writer = &cluster.nodes[0];
     let small = expected.upload(writer, "small", 1000);
     let pins = || match writer.socket().call(&Request::UploadPins { after: None, limit: 100 }, &[]) {
         Ok((Response::Ids(ids), _)) => ids,
@@ -198,7 +201,8 @@ fn many_small_uploads_take_linear_time_and_space() {
         started.elapsed()
     };
     let times: Vec<Duration> = (0..20).map(upload_thousand).collect();
-    let (ended, total_bytes) = (Instant::now(), 20_000 * SIZE_BYTES);
+    let ended = Instant::now();
+    let total_bytes = 20_000 * SIZE_BYTES;
     println!("each thousand: {times:.1?}; last / first: {:.2}", times[19].div_duration_f64(times[0]));
     let publications = || node.metric("velo_control_upload_publications_total");
     wait_until("the publication", || {
@@ -227,7 +231,8 @@ fn torch_saves_checkpoints_on_three_nodes_and_loads_on_a_fourth() {
     };
     let cluster = Cluster::start_with(4, &bucket::settings());
     let endpoints: Vec<String> = (0..4).map(|index| super::endpoint(&cluster, index)).collect();
-    let (rendezvous, copy) = (cluster.path("rendezvous"), cluster.path("copy"));
+    let rendezvous = cluster.path("rendezvous");
+    let copy = cluster.path("copy");
     let run = |arguments: &[&str]| super::run(&cluster, &python, "checkpoint.py", arguments);
     run(&["save", text(&rendezvous), &endpoints[0], &endpoints[1], &endpoints[2]]);
     cluster.nodes[3].ok(&["get", "checkpoints/run:1", text(&copy)]);

@@ -28,7 +28,8 @@ fn names_and_buckets_support_the_same_write_operations() {
     // Cached metadata must be replaced by invalidation, and not by its age.
     let keys = format!("{READER}{WRITER}buckets = [\"models\"]\nrevalidate_s = 3600\n");
     let cluster = Cluster::start_with(2, &s3_endpoint(&bucket, &keys));
-    let (first, second) = (endpoint(&cluster, 0), endpoint(&cluster, 1));
+    let first = endpoint(&cluster, 0);
+    let second = endpoint(&cluster, 1);
     run_as_writer(&cluster, &python, "operations.py", &[&first, &second, &bucket.url()]);
 }
 

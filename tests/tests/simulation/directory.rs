@@ -60,7 +60,9 @@ fn lookups_recover_from_failures_and_cost_scales_with_ids_per_node() {
 #[test]
 fn two_thousand_requesters_find_the_holder_and_the_same_gateways() {
     let member = |number: u32| NodeId::from_bytes(*BlobId::of(&number.to_le_bytes()).as_bytes());
-    let (now, blob, holder) = (Instant::now(), BlobId::of(b"weights"), member(0));
+    let now = Instant::now();
+    let blob = BlobId::of(b"weights");
+    let holder = member(0);
     let mut directory = Directory::new(now, holder, "zone", &[7; 32], 0.5);
     let indexer = |number| Indexer { node: member(number), zone: "zone".to_owned(), started_ms: 1 };
     directory.handle_members(now, (0..2000).map(indexer));

@@ -26,7 +26,8 @@ fn p99(mut of: Vec<Duration>) -> Duration {
 fn a_dead_node_is_known_everywhere_in_ten_seconds() {
     let detection_times: Vec<_> =
         (0..seeds()).flat_map(|seed| death(Scenario::datacentre(NODES, seed))).collect();
-    let (p99, count) = (p99(detection_times.clone()), detection_times.len());
+    let p99 = p99(detection_times.clone());
+    let count = detection_times.len();
     println!("{count} times: p99 {p99:?}, longest {:?}", detection_times.iter().max());
     assert!(p99 <= Duration::from_secs(10), "p99 {p99:?}");
 }
@@ -110,7 +111,8 @@ impl Liar {
         };
         let mut plain = Vec::new();
         PostcardCodec.encode_header(&header, &mut plain).expect("free space");
-        let (mut members, mut count) = (Vec::new(), 0_u16);
+        let mut members = Vec::new();
+        let mut count = 0_u16;
         while plain.len() + members.len() < MAX_PACKET_BYTES - 80 {
             self.invented += 1;
             let node = NodeId::from_bytes(*blake3::hash(&self.invented.to_le_bytes()).as_bytes());
@@ -150,7 +152,8 @@ fn a_million_invented_members_leave_memory_in_bounds() {
     }
     assert!(refused > 900_000, "{refused} refused: the datagrams may not have been processed");
     // A real node can still join.
-    let (late, started_at) = (world.add(), world.now());
+    let late = world.add();
+    let started_at = world.now();
     let node = world.node(late);
     let known = |world: &World, index: usize| {
         let last = world.changes().iter().rfind(|change| change.observer == index && change.subject == node);

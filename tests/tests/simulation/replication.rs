@@ -30,7 +30,8 @@ fn the_deficit_of_a_missing_zone_is_reported_and_repaired_on_its_return() {
     world.run_until(Copies { min: 3, max: 3 });
     world.run(Duration::from_secs(120));
     let zone = world.of_zone(2);
-    let (before, lost) = (world.moved_bytes(), world.kept_bytes(zone[0]));
+    let before = world.moved_bytes();
+    let lost = world.kept_bytes(zone[0]);
     zone.iter().for_each(|index| world.set_alive(*index, false));
     world.run(Duration::from_secs(1200));
     assert_eq!(

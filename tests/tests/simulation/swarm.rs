@@ -66,7 +66,8 @@ fn nodes_that_die_or_are_slow_hardly_delay_the_others() {
 #[test]
 fn random_faults_cause_no_corruption_and_no_stuck_node() {
     let seeds = if full() { 200 } else { 12 };
-    let (mut complete, mut waiting) = (0, 0);
+    let mut complete = 0;
+    let mut waiting = 0;
     for seed in 0..seeds {
         let scenario = chaos(seed);
         let outcome = World::new(scenario.clone()).run(600.0);

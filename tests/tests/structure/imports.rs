@@ -37,7 +37,8 @@ fn sibling_graph(code: &Crate) -> Graph {
 }
 
 fn reachable<'a>(graph: &'a Graph, start: &'a ItemPath) -> BTreeSet<&'a ItemPath> {
-    let (mut visited, mut pending) = (BTreeSet::new(), vec![start]);
+    let mut visited = BTreeSet::new();
+    let mut pending = vec![start];
     while let Some(module) = pending.pop() {
         pending.extend(
             graph.get(module).into_iter().flat_map(BTreeMap::keys).filter(|next| visited.insert(*next)),

@@ -47,7 +47,8 @@ impl Crate {
                 continue;
             };
             let name = child.ident.to_string();
-            let (child_path, child_folder) = (join(&path, &name), folder.join(&name));
+            let child_path = join(&path, &name);
+            let child_folder = folder.join(&name);
             if let Some((_, items)) = &child.content {
                 self.add_module(child_path, &child_folder, module.file.clone(), items);
             } else {
@@ -120,7 +121,8 @@ impl Module {
 
     /// Records the paths in the arguments of a macro, which `syn` does not parse.
     fn add_macro_paths(&mut self, tokens: TokenStream) {
-        let (mut paths, mut colons) = (vec![Vec::new()], 0);
+        let mut paths = vec![Vec::new()];
+        let mut colons = 0;
         for token in tokens {
             match token {
                 TokenTree::Punct(punct) if punct.as_char() == ':' => {

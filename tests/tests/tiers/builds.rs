@@ -107,9 +107,12 @@ fn rights_and_digests_protect_the_entries() {
     let token = |rights: &str| {
         node.ok(&Vec::from_iter(format!("token create {rights}").split(' '))).trim().to_owned()
     };
-    let (main, request) = (token("main --write ci/main"), token("request --read ci/main --write ci/pr"));
-    let (other, observer) = (token("other --write ci/mai"), token("observer --observe *"));
-    let (expired, revoked) = (token("expired --write * --expires 1s"), token("revoked --write *"));
+    let main = token("main --write ci/main");
+    let request = token("request --read ci/main --write ci/pr");
+    let other = token("other --write ci/mai");
+    let observer = token("observer --observe *");
+    let expired = token("expired --write * --expires 1s");
+    let revoked = token("revoked --write *");
     node.ok(&["token", "revoke", "revoked"]);
     wait_until("the token expires", || send_as(node, &expired, "GET", "x", b"").0 == 401);
     assert_eq!(send_as(node, &main, "PUT", "ci/main/ac/1", b"good").0, 200);

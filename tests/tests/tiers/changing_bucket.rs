@@ -67,7 +67,8 @@ impl Bucket {
     }
 
     fn serve(&self, mut stream: TcpStream) -> io::Result<()> {
-        let (mut reader, mut head) = (BufReader::new(&stream), String::new());
+        let mut reader = BufReader::new(&stream);
+        let mut head = String::new();
         while reader.read_line(&mut head)? > 2 {}
         if self.is_denied.load(SeqCst) {
             return write!(stream, "HTTP/1.1 403 -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
@@ -75,7 +76,8 @@ impl Bucket {
         let head = head.to_lowercase();
         let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
         let number = usize::from(self.sent_bytes.load(SeqCst) >= self.replaced_at.load(SeqCst));
-        let (Version { content, checksum }, etag) = (&self.versions[number], format!("\"v{number}\""));
+        let Version { content, checksum } = &self.versions[number];
+        let etag = format!("\"v{number}\"");
         if header("if-match: ").is_some_and(|expected| expected != etag) {
             return write!(stream, "HTTP/1.1 412 -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         }
@@ -89,7 +91,8 @@ impl Bucket {
             None => (200, format!("x-amz-checksum-sha256: {checksum}\r\nx-amz-checksum-type: FULL_OBJECT")),
         };
         let (first, last) = range.unwrap_or((0, size - 1));
-        let (mut body, is_head) = (content[first..=last].to_vec(), head.starts_with("head "));
+        let mut body = content[first..=last].to_vec();
+        let is_head = head.starts_with("head ");
         while !is_head && last as u64 >= self.held_from.load(SeqCst) {
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -103,7 +106,8 @@ impl Bucket {
             return Ok(());
         }
         let mut rng = self.rng.lock().unwrap();
-        let (at, draw) = (rng.random_range(0..body.len()), rng.random_range(0..100));
+        let at = rng.random_range(0..body.len());
+        let draw = rng.random_range(0..100);
         drop(rng);
         match self.fault_percent.load(SeqCst) {
             percent if draw < percent => body[at] ^= 1,

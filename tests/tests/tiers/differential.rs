@@ -42,7 +42,8 @@ struct Upstreams {
 impl Upstreams {
     fn start(uv: PathBuf, items: &[String]) -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (root, start) = (scratch.path(), |backend| Gate::start(Ipv4Addr::LOCALHOST, backend));
+        let root = scratch.path();
+        let start = |backend| Gate::start(Ipv4Addr::LOCALHOST, backend);
         let gates = CLIENTS.map(|client| match client {
             "git" => start(Backend::Server(Forge::start(&root.join("git")).url.clone())),
             _ => start(Backend::Files(root.join(client))),
@@ -108,8 +109,8 @@ impl Upstreams {
                 format!("git clone --quiet http://{user}{host}/team/{item}.git")
             }
             "uv" => {
-                let (host, python) =
-                    (packages.map_or(index, |port| format!("{port}/pypi")), self.uv.with_file_name("python"));
+                let host = packages.map_or(index, |port| format!("{port}/pypi"));
+                let python = self.uv.with_file_name("python");
                 let options = format!("--no-cache --python {} --target site", text(&python));
                 format!(
                     "{} pip install {options} --index-url http://{user}{host}/simple {item}",
@@ -150,8 +151,8 @@ impl Upstreams {
     fn get(&self, client: &str, node: Option<&Node>, caller: &str, item: &str) -> (Option<String>, Duration) {
         let home = tempfile::tempdir_in(self.scratch.path()).expect("a directory");
         let login = (caller != "anonymous").then(|| format!("{caller}:{client}"));
-        let (mut command, started) =
-            (self.command(client, node, login.as_deref(), item, home.path()), Instant::now());
+        let mut command = self.command(client, node, login.as_deref(), item, home.path());
+        let started = Instant::now();
         let output =
             command.current_dir(home.path()).stdin(Stdio::null()).output().expect("the client starts");
         (
@@ -203,8 +204,8 @@ fn whatever_works_directly_works_through_a_mirror_and_nothing_more() {
         for (client, (kind, caller)) in
             clients.iter().flat_map(|client| cases().map(move |case| (client, case)))
         {
-            let (cold, is_entitled) =
-                (cold_item(kind, condition, caller), kind == "public" || caller == "admitted");
+            let cold = cold_item(kind, condition, caller);
+            let is_entitled = kind == "public" || caller == "admitted";
             let before = upstreams.sent_bytes();
             let (direct, direct_time) = upstreams.get(client, None, caller, kind);
             let direct_bytes = upstreams.sent_bytes() - before;

@@ -136,8 +136,9 @@ fn a_frozen_destination_does_not_block_its_url() {
             Ok(volume) => volume,
             Err(error) => return skip(&format!("a test of disks needs root and loop devices: {error}")),
         };
-        let (node, stuck, healthy) =
-            (&cluster.nodes[0], volume.dir().join("weights"), cluster.path("weights"));
+        let node = &cluster.nodes[0];
+        let stuck = volume.dir().join("weights");
+        let healthy = cluster.path("weights");
         let mut first = node.command(&["get", URL, text(&stuck)]).spawn().unwrap();
         wait_until("pieces are written", || {
             node.metric("velo_control_origin_needed_bytes_total") >= 32 * MIB
@@ -167,7 +168,8 @@ fn a_frozen_destination_does_not_block_its_url() {
 fn only_the_files_that_differ_at_the_destination_are_downloaded() {
     let Some(s3) = s3() else { return };
     let cluster = Cluster::start_with(1, &s3_endpoint(&s3, "any_signature = true"));
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     [&source, &dest].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
     for (seed, name, bytes) in [(1, "same", 9 * MIB), (2, "small", MIB / 2), (3, "other", 5 * MIB)] {
         random_file(&source.join(name), seed, bytes);
@@ -221,7 +223,8 @@ fn read_range(file: &Path, offset: usize) -> Option<Vec<u8>> {
 #[test]
 fn a_lazy_mount_downloads_only_the_ranges_that_are_read_also_after_a_restart() {
     let (bucket, settings) = Bucket::start(3, 96 << 20);
-    let (mut cluster, content) = (Cluster::start_with(1, &settings), &bucket.versions[0].content);
+    let mut cluster = Cluster::start_with(1, &settings);
+    let content = &bucket.versions[0].content;
     let Some(_mount) = Mount::start(&cluster.nodes[0], &cluster.path("mount")) else { return };
     let file = cluster.path("mount/weights");
     assert!(content[50_000_000..].starts_with(&read_range(&file, 50_000_000).unwrap()));
@@ -290,7 +293,8 @@ fn a_link_that_lasts_long_or_may_expire_is_read_only_in_ranges() {
 #[test]
 fn a_lazy_mount_fails_instead_of_reading_a_second_version() {
     let (bucket, settings) = Bucket::start(6, 64 << 20);
-    let (cluster, content) = (Cluster::start_with(1, &settings), &bucket.versions[0].content);
+    let cluster = Cluster::start_with(1, &settings);
+    let content = &bucket.versions[0].content;
     let Some(_mount) = Mount::start(&cluster.nodes[0], &cluster.path("mount")) else { return };
     let file = cluster.path("mount/weights");
     assert!(content.starts_with(&read_range(&file, 0).unwrap()));
@@ -352,7 +356,8 @@ fn a_directory_in_the_way_leaves_no_temporary_file() {
 #[test]
 fn no_read_succeeds_with_a_wrong_byte_when_readers_die_and_the_file_changes_or_is_damaged() {
     const SIZE: u64 = 24 * MIB + 5;
-    let ((bucket, settings), mut rng) = (Bucket::start(4, SIZE as usize), StdRng::seed_from_u64(4));
+    let (bucket, settings) = Bucket::start(4, SIZE as usize);
+    let mut rng = StdRng::seed_from_u64(4);
     let mut cluster = Cluster::start_with(3, &settings);
     for round in 0..if full() { 30 } else { 5 } {
         let url = format!("{URL}-{round}");
@@ -362,13 +367,15 @@ fn no_read_succeeds_with_a_wrong_byte_when_readers_die_and_the_file_changes_or_i
         bucket.fault_percent.store(rng.random_range(0..12), SeqCst);
         let mut gets = [0, 1, 2]
             .map(|node| cluster.nodes[node].command(&["get", &url, text(&dests[node])]).spawn().unwrap());
-        let (victim, killed_at) = (rng.random_range(0..3), rng.random_range(0..SIZE));
+        let victim = rng.random_range(0..3);
+        let killed_at = rng.random_range(0..SIZE);
         wait_until("the time of the kill", || {
             bucket.sent_bytes.load(SeqCst) >= killed_at || gets[victim].try_wait().unwrap().is_some()
         });
         cluster.nodes[victim].kill();
         for (get, dest) in gets.iter_mut().zip(&dests) {
-            let (succeeded, content) = (get.wait().unwrap().success(), fs::read(dest).ok());
+            let succeeded = get.wait().unwrap().success();
+            let content = fs::read(dest).ok();
             let is_whole = bucket.versions.iter().any(|version| Some(&version.content) == content.as_ref());
             assert!(is_whole || (content.is_none() && !succeeded), "round {round}: {}", dest.display());
         }

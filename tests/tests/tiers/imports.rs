@@ -36,12 +36,13 @@ fn a_prefix_of_a_bucket_becomes_a_directory_on_every_node() {
     many_files(&source, 1, 30, 3000);
     random_file(&source.join("large"), 2, (130 << 20) + 7);
     random_file(&source.join("middle"), 3, 9 << 20);
-    let (mut all, put) = (0, |path: &Path| {
+    let mut all = 0;
+    let put = |path: &Path| {
         let content = std::fs::read(path).expect("a file");
         let key = path.strip_prefix(&source).expect("in it").display();
         assert_eq!(http("PUT", &format!("{}/models/org/{key}", s3.url()), &[], &content).0, 200);
         content.len() as u64
-    });
+    };
     for entry in ["large", "middle"].map(|name| source.join(name)).into_iter().chain(
         std::fs::read_dir(source.join("000"))
             .expect("a directory")
@@ -217,7 +218,8 @@ fn one_node_restarts_a_download_without_ranges_after_its_reader_is_killed() {
     let bytes = 120 << 20;
     random_file(&folder.join("weights"), 1, bytes);
     let Some(nginx) = nginx(&folder, scratch.path(), "max_ranges 0; limit_rate 12m;") else { return };
-    let (url, port) = (format!("{}/weights", nginx.url()), nginx.address.port());
+    let url = format!("{}/weights", nginx.url());
+    let port = nginx.address.port();
     let mut cluster = Cluster::start_with(4, &Settings::default());
     let gets: Vec<_> = (0..4).map(|index| get(&cluster, index, &url)).collect();
     wait_until("somebody reads", || reader(&cluster, port).is_some());

@@ -77,7 +77,8 @@ impl Fixture {
 
     /// Creates a project with empty caches, whose clients use a mirror or else upstream.
     fn project(&self, name: &str, mirror: Option<&str>) -> PathBuf {
-        let (project, url) = (self.path(name), self.upstream.url());
+        let project = self.path(name);
+        let url = self.upstream.url();
         fs::create_dir_all(project.join(".cargo")).expect("a directory");
         let write = |file: &str, text: &str| fs::write(project.join(file), text).expect("free space");
         MANIFESTS.iter().for_each(|(file, text)| write(file, text));
@@ -217,8 +218,8 @@ fn damaged_packages_are_refused_by_name() {
     let Some(fixture) = Fixture::start(1, "") else { return };
     // These files have less than 64 KiB, so they are never streamed, and the refusal has a body.
     for (route, file) in [("pypi/files", WHEEL), ("npm", TARBALL), ("crates", "crates/hex/0.4.3/download")] {
-        let (path, url) =
-            (fixture.path(&format!("root/{file}")), format!("{}/{route}/{file}", fixture.mirror(0)));
+        let path = fixture.path(&format!("root/{file}"));
+        let url = format!("{}/{route}/{file}", fixture.mirror(0));
         let intact = fs::read(&path).expect("a file");
         fs::write(&path, [b"?", &intact[1..]].concat()).expect("free space");
         let (status, _, body) = http("GET", &url, &[], b"");

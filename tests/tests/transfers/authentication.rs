@@ -133,7 +133,8 @@ fn peers_without_a_cluster_certificate_get_no_data() {
     let cluster = Cluster::start(2);
     put_something(&cluster);
     let target = &cluster.nodes[0];
-    let (member, foreign) = (identity(&cluster.nodes[1]), Cluster::start(1));
+    let member = identity(&cluster.nodes[1]);
+    let foreign = Cluster::start(1);
     let foreign = identity(&foreign.nodes[0]);
     let response_bytes = bytes_sent_to(target, SESSION_ALPN, Credentials(Some(&member)));
     assert!(response_bytes > 0, "a member gets an answer (control)");
@@ -149,14 +150,14 @@ fn peers_without_a_cluster_certificate_get_no_data() {
 fn nodes_prefer_the_hybrid_key_exchange() {
     let cluster = Cluster::start(1);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let (address, token) =
-        (listener.local_addr().expect("an address"), cluster.nodes[0].json(&["cluster", "token"]));
+    let address = listener.local_addr().expect("an address");
+    let token = cluster.nodes[0].json(&["cluster", "token"]);
     let joiner = Node::new(&cluster.path("joiner"), &velo_tests::Settings::default());
     let arguments =
         ["cluster", "join", &address.to_string(), "--token", token["token"].as_str().expect("a token")];
     let mut join = joiner.command(&arguments).spawn().expect("velo starts");
-    let ((mut tcp, _), mut acceptor) =
-        (listener.accept().expect("a connection"), rustls::server::Acceptor::default());
+    let (mut tcp, _) = listener.accept().expect("a connection");
+    let mut acceptor = rustls::server::Acceptor::default();
     let accepted = loop {
         assert!(acceptor.read_tls(&mut tcp).expect("readable") > 0);
         if let Some(accepted) = acceptor.accept().map_err(|(error, _)| error).expect("a hello") {
@@ -176,10 +177,12 @@ fn rdma_keys_are_not_sent_to_unauthenticated_peers() {
     }
     let settings = velo_tests::rdma::settings("");
     let cluster = Cluster::start_with(2, &settings);
-    let (target, paths) = (&cluster.nodes[0], "fabric_paths_opened_total{fabric=\"rdma\"}");
+    let target = &cluster.nodes[0];
+    let paths = "fabric_paths_opened_total{fabric=\"rdma\"}";
     // Memory keys are sent only in grants. Grants need a queue pair, which is offered only within a session.
     let granted = || target.counter("fabric_leases_granted_total{fabric=\"rdma\"}");
-    let (member, foreign) = (identity(&cluster.nodes[1]), Cluster::start_with(1, &settings));
+    let member = identity(&cluster.nodes[1]);
+    let foreign = Cluster::start_with(1, &settings);
     let foreign = identity(&foreign.nodes[0]);
     let probe_unauthenticated = || {
         for alpn in [SESSION_ALPN, DATA_ALPN] {

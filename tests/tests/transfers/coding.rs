@@ -12,7 +12,9 @@ fn weights_are_coded_once_for_all_receivers(fabric: &'static str) {
     let environment = vec![("VELO_NET_COMPRESS", "false".to_owned())];
     cluster.join(&Settings { fabric: Some(fabric), environment, ..Settings::default() });
     cluster.wait_for_members();
-    let (sender, source, dest) = (&cluster.nodes[0], cluster.path("source"), cluster.path("dest"));
+    let sender = &cluster.nodes[0];
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     weights_file(&source, 1, BYTES);
     let put = sender.json(&["put", text(&source)]);
     let mut saved = 0;

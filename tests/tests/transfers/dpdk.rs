@@ -23,7 +23,8 @@ fn content_goes_over_shared_memory() {
     let mut cluster = Cluster::start_with(1, &settings("server", socket, 1));
     cluster.join(&settings("client", socket, 2));
     cluster.wait_for_members();
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 1, 64 << 20);
     let id = cluster.nodes[0].json(&["put", source.to_str().expect("UTF-8")])["id"]
         .as_str()

@@ -163,7 +163,8 @@ fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
     let id = put(&cluster.nodes[0], &source);
     cluster.nodes[1].ok(&["get", &id.to_string(), text(&cluster.path("second-copy"))]);
     damage_silently(&cluster.nodes[0], id.blob, (17 << 20) + 12_345);
-    let (liar, honest) = (node_id(&cluster.nodes[0]), node_id(&cluster.nodes[1]));
+    let liar = node_id(&cluster.nodes[0]);
+    let honest = node_id(&cluster.nodes[1]);
 
     // The honest node is stopped, because a job also uses other nodes with an open session. The damaged piece
     // is rejected, and the job waits for another source.

@@ -13,7 +13,8 @@ fn a_blocked_udp_port_causes_a_reported_fallback() {
     let extra = format!("[fabric.udp]\nlisten = \"127.0.0.1:0\"\nadvertise = \"{advertise}\"\n");
     let settings = Settings { fabric: Some("udp"), extra, ..Settings::default() };
     let cluster = Cluster::start_with(2, &settings);
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 1, 64 << 20);
     let id = cluster.nodes[0].json(&["put", source.to_str().expect("UTF-8")])["id"]
         .as_str()
@@ -28,7 +29,8 @@ fn a_blocked_udp_port_causes_a_reported_fallback() {
     wait_until("the attempt has failed and is counted", || node.counter(unproven) > 0);
     let provider = cluster.nodes[0].id();
     let name = velo_tests::network::peer_entry(node, &cluster.nodes[0])["name"].clone();
-    let (name, address) = (name.as_str().expect("a name"), cluster.nodes[0].listen().expect("an address"));
+    let name = name.as_str().expect("a name");
+    let address = cluster.nodes[0].listen().expect("an address");
     let note = format!("udp to node {name} ({provider:.12} at {address}) has failed (no reply arrived)");
     wait_until("the status reports the failure", || node.ok(&["status"]).contains(&note));
     let message = node.ok(&["status"]);

@@ -18,7 +18,8 @@ fn receivers_serve_each_other(fabric: &'static str) {
         .to_owned();
     std::thread::scope(|scope| {
         for (at, node) in cluster.nodes.iter().enumerate().skip(1) {
-            let (id, dest) = (&id, cluster.path(&format!("dest-{at}")));
+            let id = &id;
+            let dest = cluster.path(&format!("dest-{at}"));
             scope.spawn(move || node.ok(&["get", id, dest.to_str().expect("UTF-8")]));
         }
     });

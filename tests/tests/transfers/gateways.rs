@@ -69,7 +69,8 @@ impl Zones {
     }
 
     fn put(&self, index: usize, seed: u64, bytes: u64) -> String {
-        let (name, source) = (format!("content{seed}"), self.network.path(&format!("content{seed}")));
+        let name = format!("content{seed}");
+        let source = self.network.path(&format!("content{seed}"));
         random_file(&source, seed, bytes);
         self.hosts[index].node.ok(&["put", text(&source), "--name", &name]);
         for node in self.nodes() {
@@ -94,7 +95,8 @@ impl Zones {
     /// Warms all nodes. Returns the copies that each link carried, and its rate without the start and the end.
     fn warm(&self, source: usize, seed: u64, bytes: u64) -> [(f64, f64); 2] {
         let name = self.put(source, seed, bytes);
-        let (before, mut samples) = (self.link_bytes(), Vec::new());
+        let before = self.link_bytes();
+        let mut samples = Vec::new();
         let mut warm =
             self.hosts[source].node.command(&["warm", &name, "--nodes", "all"]).spawn().expect("velo");
         wait_until("all nodes are warm", || {
@@ -120,8 +122,8 @@ impl Zones {
     }
 
     fn push(&self) {
-        let (origin, mut author) =
-            (self.network.path("origin.git"), Author::new(&self.network.path("work"), 1));
+        let origin = self.network.path("origin.git");
+        let mut author = Author::new(&self.network.path("work"), 1);
         author.write("main", 2);
         git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
         self.hosts[IPV6_ONLY].node.ok(&["repo", "add", text(&origin), "--name", "project"]);
@@ -134,7 +136,8 @@ impl Zones {
 
     /// Lets the gateway that carries a transfer fail.
     fn lose_gateway(&mut self, fail: impl FnOnce(&mut Host)) {
-        let (name, copy) = (self.put(BEHIND_NAT, 3, 24 << 20), self.network.path("copy"));
+        let name = self.put(BEHIND_NAT, 3, 24 << 20);
+        let copy = self.network.path("copy");
         let relayed = |gateway: usize| self.hosts[gateway].node.counter("relay_bytes_total");
         let before = GATEWAYS.map(|gateway| (gateway, relayed(gateway)));
         let mut get = self.hosts[IPV6_ONLY].node.command(&["get", &name, text(&copy)]).spawn().expect("velo");
@@ -214,7 +217,8 @@ t.Thread(target=server.serve_forever, daemon=True).start(); open('ready', 'w'); 
     wait_until_connected(&[&login.node, &compute.node]);
     wait_until("the server listens", || origin.node.dir.join("ready").exists());
 
-    let (file, copy) = (origin.node.dir.join("file"), network.path("copy"));
+    let file = origin.node.dir.join("file");
+    let copy = network.path("copy");
     for bytes in [2 << 20, 1000] {
         random_file(&file, bytes, bytes);
         compute.node.ok(&["get", "http://10.2.0.1/file", text(&copy)]);

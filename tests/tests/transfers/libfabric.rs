@@ -21,7 +21,9 @@ fn received(node: &Node, fabric: &str) -> u64 {
 
 /// Transfers a new file from the first node to the second. Returns the bytes that came by RDMA.
 fn transfer(cluster: &Cluster, seed: u64, bytes: u64) -> u64 {
-    let (source, dest, reader) = (cluster.path("source"), cluster.path("dest"), &cluster.nodes[1]);
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
+    let reader = &cluster.nodes[1];
     random_file(&source, seed, bytes);
     let before = received(reader, "rdma");
     get(reader, &put(&cluster.nodes[0], &source), &dest);
@@ -54,7 +56,9 @@ fn a_frozen_holder_costs_no_job_and_no_buffer() {
     let Some(mut settings) = over("tcp") else { return };
     settings.environment.push(("VELO_NET_LIMITS_DOWNLOAD", "200Mbit/s".to_owned()));
     let cluster = Cluster::start_with(3, &settings);
-    let (source, dest, reader) = (cluster.path("large"), cluster.path("large-copy"), &cluster.nodes[1]);
+    let source = cluster.path("large");
+    let dest = cluster.path("large-copy");
+    let reader = &cluster.nodes[1];
     random_file(&source, 2, 96 * MIB);
     let id = put(&cluster.nodes[0], &source);
     put(&cluster.nodes[2], &source);

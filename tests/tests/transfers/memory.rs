@@ -48,7 +48,8 @@ fn put_in_memory(node: &Node, path: &Path, seed: u64) -> ObjectId {
 
 /// Moves a file between two tiers. Returns the bytes that the holder and the reader have copied.
 fn copied_bytes(cluster: &Cluster, fabric: &str) -> [u64; 2] {
-    let (holder, reader) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let holder = &cluster.nodes[0];
+    let reader = &cluster.nodes[1];
     let root = put_in_memory(holder, &cluster.path("source"), 1);
     let received = format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}");
     let counters = || {
@@ -133,10 +134,12 @@ fn a_pinned_transfer_survives_the_loss_of_the_memory() {
 #[test]
 fn a_job_on_demand_fetches_only_wanted_ranges_until_another_job_needs_all() {
     let cluster = Cluster::start_with(2, &Settings::default());
-    let (source, reader) = (cluster.path("source"), &cluster.nodes[1]);
+    let source = cluster.path("source");
+    let reader = &cluster.nodes[1];
     random_file(&source, 1, SIZE);
     let root: ObjectId = put(&cluster.nodes[0], &source).parse().expect("an id");
-    let (mut socket, holder) = (socket(reader), cluster.nodes[0].id().parse().expect("an id"));
+    let mut socket = socket(reader);
+    let holder = cluster.nodes[0].id().parse().expect("an id");
     let start = |socket: &mut Client| {
         socket.pull_on_demand(SizedBlob { blob: root.blob, size_bytes: SIZE }, vec![holder]).expect("a job")
     };
@@ -164,8 +167,8 @@ fn a_job_on_demand_fetches_only_wanted_ranges_until_another_job_needs_all() {
 #[test]
 fn link_copies_a_file_of_the_tier() {
     let cluster = Cluster::start_with(1, &with_memory(Settings::default()));
-    let (root, linked) =
-        (put_in_memory(&cluster.nodes[0], &cluster.path("source"), 1), cluster.path("linked"));
+    let root = put_in_memory(&cluster.nodes[0], &cluster.path("source"), 1);
+    let linked = cluster.path("linked");
     cluster.nodes[0].ok(&["get", "--link", &root.to_string(), text(&linked)]);
     assert_eq!(BlobId::of(&fs::read(linked).expect("readable")), root.blob);
 }
@@ -173,10 +176,12 @@ fn link_copies_a_file_of_the_tier() {
 #[test]
 fn prune_frees_a_partial_transfer_of_a_blob_that_is_in_place() {
     let cluster = Cluster::start_with(2, &with_memory(Settings::default()));
-    let (source, reader) = (cluster.path("source"), &cluster.nodes[1]);
+    let source = cluster.path("source");
+    let reader = &cluster.nodes[1];
     random_file(&source, 1, SIZE);
     let root: ObjectId = put(&cluster.nodes[0], &source).parse().expect("an id");
-    let (mut socket, holder) = (socket(reader), cluster.nodes[0].id().parse().expect("an id"));
+    let mut socket = socket(reader);
+    let holder = cluster.nodes[0].id().parse().expect("an id");
     let job = socket.pull_on_demand(SizedBlob { blob: root.blob, size_bytes: SIZE }, vec![holder]);
     socket.demand(root.blob, 0..1, TIMEOUT).expect("it arrives");
     socket.cancel(job.expect("a job")).expect("cancelled");

@@ -76,7 +76,8 @@ fn a_transfer_continues_when_udp_is_blocked() {
         return skip(&format!("{description}: `tc … tbf` is missing"));
     }
     let cluster = Cluster::at_ends(&link, &Settings { fabric: Some("udp"), ..Settings::default() });
-    let (id, node) = (put(&cluster, 256 << 20), &cluster.nodes[1]);
+    let id = put(&cluster, 256 << 20);
+    let node = &cluster.nodes[1];
     let dest = cluster.path("dest");
     let received =
         |fabric: &str| node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
@@ -111,7 +112,9 @@ fn tcp_takes_over_if_udp_only_trickles() {
         return skip(&format!("{description}: `tc … htb` or nftables are missing"));
     }
     let cluster = Cluster::at_ends(&link, &Settings { fabric: Some("udp"), ..Settings::default() });
-    let (id, node, dest) = (put(&cluster, 8 << 20), &cluster.nodes[1], cluster.path("dest"));
+    let id = put(&cluster, 8 << 20);
+    let node = &cluster.nodes[1];
+    let dest = cluster.path("dest");
     // The first transfer may end over TCP before UDP is validated.
     let gives_way = || {
         let mut get =
@@ -142,7 +145,8 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     }
     let mut cluster = Cluster::at_ends(&link, &Settings { trusted: true, ..Settings::default() });
     let id = put(&cluster, 256 << 20);
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     let get = |node: &velo_tests::Node| {
         node.ok(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
         assert!(same_file(&source, &dest));

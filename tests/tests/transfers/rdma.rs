@@ -46,7 +46,8 @@ fn content_is_read_from_the_providers_memory_and_nothing_goes_by_tcp() {
     }
     let cluster = Cluster::start_with(2, &settings(""));
     warm_up(&cluster, 1, 0);
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     let size = if full() { 256 * MIB } else { 64 * MIB };
     random_file(&source, 1, size);
     let id = put(&cluster.nodes[0], &source);
@@ -56,7 +57,8 @@ fn content_is_read_from_the_providers_memory_and_nothing_goes_by_tcp() {
         let on_sockets = provider.counter("fabric_wire_sent_bytes_total{fabric=\"tcp\"}");
         [sent(provider, "tcp"), on_sockets, sent(provider, "rdma"), packets().unwrap_or(0)]
     };
-    let (before, started_at) = (counted(), Instant::now());
+    let before = counted();
+    let started_at = Instant::now();
     get(&cluster.nodes[1], &id, &dest);
     let seconds = started_at.elapsed().as_secs_f64();
     assert!(same_file(&source, &dest));
@@ -100,19 +102,22 @@ fn a_killed_provider_is_replaced_by_another() {
         return;
     }
     let mut cluster = Cluster::start_with(3, &settings(""));
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 2, 64 * MIB);
     let id = put(&cluster.nodes[0], &source);
     assert_eq!(put(&cluster.nodes[1], &source), id);
     warm_up(&cluster, 2, 0);
     let count = |node: usize| cluster.nodes[node].counter("pieces_verified_total");
-    let (before, by_rdma) = (count(2), sent(&cluster.nodes[0], "rdma"));
+    let before = count(2);
+    let by_rdma = sent(&cluster.nodes[0], "rdma");
     let mut pull = cluster.nodes[2].command(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
     let mut pull = pull.spawn().expect("velo runs");
     wait_until("some pieces have arrived", || {
         count(2) > before + 4 && sent(&cluster.nodes[0], "rdma") > by_rdma + MIB
     });
-    let (verified, from_other) = (count(2) - before, content_sent(&cluster.nodes[1]));
+    let verified = count(2) - before;
+    let from_other = content_sent(&cluster.nodes[1]);
     assert!(
         verified < 48 && pull.try_wait().expect("it runs").is_none(),
         "{verified} of 64 are here already"
@@ -138,7 +143,8 @@ fn short_leases_cause_no_corruption() {
         return;
     }
     let cluster = Cluster::start_with(2, &settings("lease_ms = 100\n"));
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 3, 48 * MIB);
     let id = put(&cluster.nodes[0], &source);
     warm_up(&cluster, 1, 0);
@@ -213,12 +219,14 @@ fn with_devices_removed(count: impl FnOnce(usize) -> usize, check: impl FnOnce(&
         return skip("removal of RDMA devices: there is none that could be made again");
     };
     let cluster = Cluster::start_with(2, &settings(""));
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 4, 128 * MIB);
     let id = put(&cluster.nodes[0], &source);
     warm_up(&cluster, 1, 0);
     let reader = &cluster.nodes[1];
-    let (before, by_rdma) = (reader.counter("pieces_verified_total"), received(reader, "rdma"));
+    let before = reader.counter("pieces_verified_total");
+    let by_rdma = received(reader, "rdma");
     let by_tcp = received(reader, "tcp");
     let mut pull = reader.command(&["get", "--no-keep", &id, dest.to_str().expect("UTF-8")]);
     let mut pull = pull.spawn().expect("velo runs");
@@ -278,7 +286,8 @@ fn removing_an_idle_device_releases_it_until_it_returns() {
     devices.remove(devices.0.len());
     let node = &cluster.nodes[1];
     wait_until("the node reports the removal", || node.ok(&["status"]).contains("0 of its ports are left"));
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 5, 8 * MIB);
     get(node, &put(&cluster.nodes[0], &source), &dest);
     assert!(same_file(&source, &dest));
@@ -289,7 +298,8 @@ fn removing_an_idle_device_releases_it_until_it_returns() {
         wait_until("the node has them again", || node.ok(&["status"]).contains("is back and is used again"));
     }
     warm_up(&cluster, 1, 0);
-    let (node, before) = (&cluster.nodes[1], received(&cluster.nodes[1], "rdma"));
+    let node = &cluster.nodes[1];
+    let before = received(&cluster.nodes[1], "rdma");
     random_file(&source, 8, 8 * MIB);
     get(node, &put(&cluster.nodes[0], &source), &dest);
     assert!(same_file(&source, &dest));
@@ -341,11 +351,13 @@ fn a_link_that_goes_down_and_up_is_used_again() {
         return skip("links of RDMA devices: there is none that could be set down");
     };
     let cluster = Cluster::start_with(2, &settings(""));
-    let (reader, (device, link)) = (&cluster.nodes[1], devices.0.last().expect("one"));
+    let reader = &cluster.nodes[1];
+    let (device, link) = devices.0.last().expect("one");
     let _up = Links(devices.0.iter().map(|(_, link)| link.clone()).collect());
     warm_up(&cluster, 1, 0);
     // Transfers a new file.
-    let (small, copy) = (cluster.path("more"), cluster.path("copy"));
+    let small = cluster.path("more");
+    let copy = cluster.path("copy");
     let more = |seed| {
         random_file(&small, seed, 4 * MIB);
         get(reader, &put(&cluster.nodes[0], &small), &copy);
@@ -354,7 +366,8 @@ fn a_link_that_goes_down_and_up_is_used_again() {
     set_link(link, "down");
     let failed = format!("rdma at {device} port 1 has failed");
     wait_until("the failure is reported", || reader.ok(&["status"]).contains(&failed));
-    let (device_bytes, by_rdma) = (received_by(reader, device), received(reader, "rdma"));
+    let device_bytes = received_by(reader, device);
+    let by_rdma = received(reader, "rdma");
     more(1);
     assert_eq!(received_by(reader, device), device_bytes, "the link is down");
     assert!(devices.0.len() == 1 || received(reader, "rdma") > by_rdma, "the other does not carry on");
@@ -379,7 +392,8 @@ fn rdma_is_off_on_an_untrusted_network() {
     }
     let extra = "[fabric.rdma]\ntrusted = false\n".to_owned();
     let cluster = Cluster::start_with(2, &Settings { extra, ..settings("") });
-    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     random_file(&source, 6, 8 * MIB);
     get(&cluster.nodes[1], &put(&cluster.nodes[0], &source), &dest);
     assert!(same_file(&source, &dest));

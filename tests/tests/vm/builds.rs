@@ -24,7 +24,8 @@ fn a_slow_build_keeps_its_base_and_delays_neither_readers_nor_other_files() {
     let mut cluster = Cluster::start(2);
     join_with(&mut cluster, "[net.limits]\nupload = \"1Mbit/s\"\n");
     let [holder, reader, slow] = &cluster.nodes[..] else { unreachable!() };
-    let (model, path) = (cluster.path("model"), cluster.path("model/weights"));
+    let model = cluster.path("model");
+    let path = cluster.path("model/weights");
     fs::create_dir(&model).expect("a directory");
     random_file(&path, 1, 40 << 20);
     let mut content = fs::read(&path).expect("written");
@@ -77,7 +78,9 @@ fn a_slow_build_keeps_its_base_and_delays_neither_readers_nor_other_files() {
 #[test]
 fn one_job_fetches_the_deltas_of_many_files() {
     let cluster = Cluster::start(2);
-    let (a, b, model) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("model"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let model = cluster.path("model");
     fs::create_dir(&model).expect("a directory");
     let paths: Vec<_> = (0..12).map(|number| model.join(number.to_string())).collect();
     paths.iter().zip(0..).for_each(|(path, seed)| random_file(path, seed, 200_000));
@@ -103,7 +106,8 @@ fn one_job_fetches_the_deltas_of_many_files() {
 fn a_full_store_is_reported_unless_a_complete_copy_fits() {
     let mut cluster = Cluster::start(1);
     join_with(&mut cluster, "[store]\ncapacity = \"16MiB\"\n");
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("image"), 10);
     image.random.fill_bytes(&mut image.content);
     image.change();
@@ -125,7 +129,8 @@ fn a_built_image_changes_neither_pins_nor_the_keys_of_get() {
     let base = BlobId::of(&image.content);
     a.ok(&["vm", "put", image.path(), "--name", "vm"]);
     image.change();
-    let ((id, _), version) = (put(a, &image, "vm"), BlobId::of(&image.content));
+    let (id, _) = put(a, &image, "vm");
+    let version = BlobId::of(&image.content);
     [b, c].iter().for_each(|node| wait_for_deltas(node, 1));
     let keys = |node: &Node| {
         let got = node.json(&["get", &id, text(&cluster.path("dest"))]);
@@ -169,7 +174,8 @@ fn a_replaced_version_is_saved_if_its_chain_and_its_stored_copy_are_damaged() {
     let base = BlobId::of(&image.content);
     node.ok(&["vm", "put", image.path(), "--name", "vm"]);
     image.change();
-    let ((id, _), version) = (put(node, &image, "vm"), BlobId::of(&image.content));
+    let (id, _) = put(node, &image, "vm");
+    let version = BlobId::of(&image.content);
     let other = node.ok(&["put", Image::new(cluster.path("other"), 2).path()]);
     node.ok(&["put", "--in-place", image.path()]);
     let file = fs::File::open(image.path()).expect("the image");
@@ -184,7 +190,8 @@ fn a_replaced_version_is_saved_if_its_chain_and_its_stored_copy_are_damaged() {
 #[test]
 fn a_replaced_version_is_saved_if_a_tree_with_a_damaged_table_may_need_it() {
     let cluster = Cluster::start(1);
-    let (node, folder) = (&cluster.nodes[0], cluster.path("folder"));
+    let node = &cluster.nodes[0];
+    let folder = cluster.path("folder");
     fs::create_dir(&folder).expect("a directory");
     let mut image = Image::new(folder.join("image"), 4);
     node.ok(&["vm", "put", image.path(), "--name", "vm"]);
@@ -201,12 +208,14 @@ fn a_replaced_version_is_saved_if_a_tree_with_a_damaged_table_may_need_it() {
 #[test]
 fn a_replaced_version_is_saved_only_if_its_chain_is_damaged() {
     let cluster = Cluster::start(1);
-    let (node, dest) = (&cluster.nodes[0], cluster.path("dest"));
+    let node = &cluster.nodes[0];
+    let dest = cluster.path("dest");
     let mut image = Image::new(cluster.path("image"), 4);
     let base = BlobId::of(&image.content);
     node.ok(&["vm", "put", image.path(), "--name", "vm"]);
     image.change();
-    let ((id, _), version) = (put(node, &image, "vm"), BlobId::of(&image.content));
+    let (id, _) = put(node, &image, "vm");
+    let version = BlobId::of(&image.content);
     let other = node.ok(&["put", Image::new(cluster.path("other"), 2).path()]);
     for is_damaged in [false, true] {
         assert!(http_get(node, &format!("/v1/blobs/{id}")) == image.content);

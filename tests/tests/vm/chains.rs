@@ -102,7 +102,8 @@ fn a_replicated_version_outlives_its_node() {
 #[test]
 fn a_pinned_version_survives_the_deletion_of_its_delta_names() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("image"), 2);
     put_versions(a, &mut image, 2);
     wait_until("the deltas are published", || deltas(b, "id").len() == 2);

@@ -67,7 +67,9 @@ pub fn with_mount<T>(node: &Node, id: &str, read: impl FnOnce(&Path) -> std::io:
 #[test]
 fn every_route_fetches_only_the_delta_of_a_directory() {
     let cluster = Cluster::start(2);
-    let (a, b, model) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("model"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let model = cluster.path("model");
     fs::create_dir(&model).expect("a directory");
     let mut weights = Image::new(model.join("weights"), 4);
     a.ok(&["put", text(&model), "--name", "model"]);
@@ -76,7 +78,8 @@ fn every_route_fetches_only_the_delta_of_a_directory() {
     for (route, deltas) in ["pin", "warm", "replicate", "http", "stdout", "mount"].into_iter().zip(1..) {
         weights.change();
         let put = a.json(&["put", text(&model), "--base", "model", "--name", "model"]);
-        let (id, before) = (put["id"].as_str().expect("an id"), received_bytes(b));
+        let id = put["id"].as_str().expect("an id");
+        let before = received_bytes(b);
         wait_for_deltas(b, deltas);
         match route {
             "pin" => _ = b.ok(&["pin", id]),
@@ -103,7 +106,8 @@ fn every_route_fetches_only_the_delta_of_a_directory() {
 #[test]
 fn a_version_without_a_complete_copy_is_built_for_readers() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("image"), 4);
     a.ok(&["vm", "put", image.path(), "--name", "vm"]);
     image.change();
@@ -151,7 +155,8 @@ fn a_job_started_on_velod_gets_deltas_when_it_finds_no_source() {
 #[test]
 fn an_unusable_delta_falls_back_to_the_complete_file() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("image"), 4);
     let base = id_of(&image.content);
     a.ok(&["vm", "put", image.path()]);
@@ -176,7 +181,8 @@ fn an_unusable_delta_falls_back_to_the_complete_file() {
 #[test]
 fn a_damaged_base_is_fetched_again_within_the_command() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("image"), 4);
     let base = id_of(&image.content);
     a.ok(&["vm", "put", image.path(), "--name", "vm"]);
@@ -204,9 +210,12 @@ fn plain_get_does_not_replace_a_disk_that_qemu_uses() {
         return skip("locked disks: qemu-io is not installed (qemu-utils)");
     }
     let cluster = Cluster::start(1);
-    let (node, source, dest) = (&cluster.nodes[0], cluster.path("source"), cluster.path("dest"));
+    let node = &cluster.nodes[0];
+    let source = cluster.path("source");
+    let dest = cluster.path("dest");
     [&source, &dest].iter().for_each(|dir| fs::create_dir(dir).expect("a directory"));
-    let (new, old) = (Image::new(source.join("disk"), 2), Image::new(dest.join("disk"), 1));
+    let new = Image::new(source.join("disk"), 2);
+    let old = Image::new(dest.join("disk"), 1);
     node.ok(&["put", text(&source), "--name", "tree"]);
     let mut guest = Background::start(Command::new("qemu-io").args(["-f", "raw", old.path()]));
     guest.0.stdin.as_mut().expect("a pipe").write_all(b"read 0 512\n").expect("it runs");

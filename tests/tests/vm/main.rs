@@ -117,7 +117,8 @@ impl Drop for Background {
 #[test]
 fn only_the_differences_between_versions_are_transferred() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("image"), 12);
     let first =
         a.json(&["vm", "put", image.path(), "--name", "vm"])["id"].as_str().expect("an id").to_owned();
@@ -201,9 +202,11 @@ fn only_the_differences_between_versions_are_transferred() {
 fn versions_survive_commands_on_other_nodes() {
     let mut cluster = Cluster::start(2);
     let mut image = Image::new(cluster.path("image"), 4);
-    let (dest, dest_dir) = (cluster.path("dest"), cluster.path("folder"));
+    let dest = cluster.path("dest");
+    let dest_dir = cluster.path("folder");
     let first = {
-        let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+        let a = &cluster.nodes[0];
+        let b = &cluster.nodes[1];
         let first = a.json(&["vm", "put", image.path(), "--name", "vm"])["id"].clone();
         let first = first.as_str().expect("an id").to_owned();
         // Reverting an image creates no cycle of deltas.
@@ -257,7 +260,8 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
     let image = Image::new(cluster.path("image"), 4);
     node.ok(&["vm", "put", image.path(), "--name", "memory"]);
     // A diff snapshot has holes where nothing changed. A copy without holes would zero those ranges.
-    let (diff, copy) = (path("diff"), path("copy"));
+    let diff = path("diff");
+    let copy = path("copy");
     let file = fs::File::create(&diff).expect("new");
     file.set_len(4 * MIB as u64).expect("sparse");
     file.write_all_at(&[7; 8192], 1 << 20).expect("free space");
@@ -274,7 +278,8 @@ fn diffs_and_bitmaps_of_another_state_are_refused() {
         return;
     }
     // The file system was mounted between the base and the bitmap, which changed only its superblock.
-    let (raw, disk) = (path("raw"), path("disk.qcow2"));
+    let raw = path("raw");
+    let disk = path("disk.qcow2");
     fs::File::create(&raw).and_then(|file| file.set_len(64 << 20)).expect("sparse");
     qemu("mkfs.ext4", &["-q", "-F", &raw]);
     qemu("qemu-img", &["convert", "-f", "raw", "-O", "qcow2", &raw, &disk]);
@@ -343,7 +348,10 @@ fn qcow2_images_are_restored_as_raw_images() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let path = |name: &str| text(&cluster.path(name)).to_owned();
-    let (base, over, then, dest) = (path("base.qcow2"), path("over.qcow2"), path("then.raw"), path("dest"));
+    let base = path("base.qcow2");
+    let over = path("over.qcow2");
+    let then = path("then.raw");
+    let dest = path("dest");
     qemu("qemu-img", &["create", "-q", "-f", "qcow2", &base, "24M"]);
     qemu("qemu-io", &["-f", "qcow2", "-c", "write -P 0xab 1M 3M", "-c", "write -P 7 20M 9k", &base]);
     qemu("qemu-img", &["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", &base, &over]);
@@ -396,8 +404,10 @@ fn qcow2_images_are_restored_as_raw_images() {
 #[test]
 fn directories_are_updated_by_deltas() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let (model, dest) = (cluster.path("model"), cluster.path("dest"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let model = cluster.path("model");
+    let dest = cluster.path("dest");
     fs::create_dir_all(model.join("parts")).expect("new");
     let mut weights = [Image::new(model.join("parts/1"), 4), Image::new(model.join("parts/2"), 3)];
     weights[1].change();
@@ -453,7 +463,8 @@ fn directories_are_updated_by_deltas() {
 #[test]
 fn a_long_watch_reuses_its_delta_names() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("memory"), 3);
     let memory = fs::File::options().write(true).open(&image.path).expect("the file exists");
     let words =

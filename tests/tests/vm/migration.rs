@@ -90,7 +90,8 @@ impl Guest {
 
     /// Reads the serial console until `expected` appears.
     fn wait_for(&mut self, expected: &str) {
-        let (mut output, mut some) = (String::new(), [0; 4096]);
+        let mut output = String::new();
+        let mut some = [0; 4096];
         while !output.contains(expected) {
             let len = self.serial.read(&mut some).unwrap_or_else(|error| panic!("{error}; output: {output}"));
             assert!(len > 0, "QEMU ended; output: {output}");
@@ -123,9 +124,12 @@ fn a_running_guest_migrates_to_another_node() {
     }
     let Some(kernel) = guest_kernel() else { return };
     let cluster = Cluster::start(2);
-    let (source_node, target_node) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let source_node = &cluster.nodes[0];
+    let target_node = &cluster.nodes[1];
     let text = |name: &str| cluster.path(name).to_str().expect("UTF-8").to_owned();
-    let (memory, state, arrived) = (text("memory"), text("state"), text("arrived"));
+    let memory = text("memory");
+    let state = text("state");
+    let arrived = text("arrived");
     let mut guest = Guest::start(&cluster.path("source"), &kernel, Path::new(&memory), false);
     // Input before the prompt is lost.
     guest.wait_for("/ # ");

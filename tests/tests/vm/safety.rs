@@ -12,7 +12,8 @@ use super::*;
 fn a_damaged_base_never_gives_a_wrong_version() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let (mut image, dest) = (Image::new(cluster.path("image"), 4), cluster.path("dest"));
+    let mut image = Image::new(cluster.path("image"), 4);
+    let dest = cluster.path("dest");
     let base = cluster.path("base");
     fs::copy(&image.path, &base).expect("space");
     let hex = velo_object::BlobId::of(&image.content).to_hex();
@@ -22,7 +23,8 @@ fn a_damaged_base_never_gives_a_wrong_version() {
         fs::write(&image.path, &image.content).expect("space");
         put(node, &image, "vm");
     }
-    let (get, squash) = (["vm", "get", "vm", text(&dest), "--wait", "1s"], ["vm", "squash", "vm"]);
+    let get = ["vm", "get", "vm", text(&dest), "--wait", "1s"];
+    let squash = ["vm", "squash", "vm"];
     for command in [&get[..], &squash, &["vm", "put", image.path(), "--base", "vm"]] {
         let found = Command::new("find").arg(&node.dir).args(["-size", "4M", "-name", &hex]).output();
         let found = String::from_utf8(found.expect("find runs").stdout).expect("UTF-8");
@@ -42,8 +44,10 @@ fn a_damaged_base_never_gives_a_wrong_version() {
 #[test]
 fn a_destination_with_the_bytes_of_the_delta_is_replaced() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let (mut image, dest) = (Image::new(cluster.path("image"), 2), cluster.path("dest"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let mut image = Image::new(cluster.path("image"), 2);
+    let dest = cluster.path("dest");
     a.ok(&["vm", "put", image.path(), "--name", "vm"]);
     b.ok(&["pin", &id_of(&image.content)]);
     image.change();
@@ -89,8 +93,10 @@ fn a_resized_disk_is_restored_unless_qemu_uses_the_destination() {
     }
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let (disk, dest) = (cluster.path("disk"), cluster.path("dest"));
-    let (disk, dest) = (text(&disk), text(&dest));
+    let disk = cluster.path("disk");
+    let dest = cluster.path("dest");
+    let disk = text(&disk);
+    let dest = text(&dest);
     qemu("qemu-img", &["create", "-q", "-f", "qcow2", disk, "32M"]);
     // The second write is between two of the samples that are compared with the base.
     qemu("qemu-io", &["-c", "write -P 1 0 4M", "-c", "write -P 2 32764k 4k", disk]);
@@ -166,7 +172,8 @@ fn block_devices_are_read_and_overwritten() {
 #[test]
 fn a_damaged_delta_of_a_peer_gives_way_to_the_complete_image() {
     let cluster = Cluster::start(2);
-    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
     let mut image = Image::new(cluster.path("image"), 2);
     a.ok(&["vm", "put", image.path(), "--name", "vm"]);
     b.ok(&["vm", "put", image.path()]);

@@ -31,7 +31,9 @@ fn get(cluster: &Cluster, put: &Value, dest: &Path) -> u64 {
 #[test]
 fn a_late_node_follows_tensors_across_shards() {
     let cluster = Cluster::start(2);
-    let (a, b, model) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("model"));
+    let a = &cluster.nodes[0];
+    let b = &cluster.nodes[1];
+    let model = cluster.path("model");
     let mut tensors: Vec<_> =
         (0..6).map(|seed| Tensor::random(&format!("layer.{seed}"), seed, 300_000)).collect();
     let mut save = |step: usize, per_shard: usize| {
@@ -76,7 +78,9 @@ fn a_late_node_follows_tensors_across_shards() {
 #[test]
 fn the_complete_file_is_fetched_if_the_chain_is_larger() {
     let cluster = Cluster::start(2);
-    let (a, path, dest) = (&cluster.nodes[0], cluster.path("model"), cluster.path("dest"));
+    let a = &cluster.nodes[0];
+    let path = cluster.path("model");
+    let dest = cluster.path("dest");
     let mut tensors = [Tensor::random("weight", 0, 600_000)];
     write(&path, "", &tensors);
     let size_bytes = get(&cluster, &a.json(&["put", text(&path), "--name", "model"]), &dest);
@@ -98,7 +102,8 @@ fn the_complete_file_is_fetched_if_the_chain_is_larger() {
 #[test]
 fn put_explains_missing_deltas_and_releases_old_ones() {
     let cluster = Cluster::start(1);
-    let (node, model) = (&cluster.nodes[0], cluster.path("model"));
+    let node = &cluster.nodes[0];
+    let model = cluster.path("model");
     fs::create_dir(&model).expect("a directory");
     let save = |name: &str, seed, count| write(&model.join(name), "", &[Tensor::random(name, seed, count)]);
     save("reshaped", 1, 100_000);

@@ -36,14 +36,16 @@ fn distribution_time_is_near_the_lower_bound() {
     scenario.timeout_factor = scenario.unit_bytes / PIECE_BYTES;
     assert_eq!((scenario.bound_s(), scenario.units()), (HOUR_S, UNITS));
 
-    let (mut world, mut peak_bytes) = (World::new(scenario.clone()), 0);
+    let mut world = World::new(scenario.clone());
+    let mut peak_bytes = 0;
     for minutes in (10..=60).step_by(10) {
         world.run(f64::from(minutes) * 60.0);
         peak_bytes = peak_bytes.max(planner_bytes(nodes));
     }
     let outcome = world.run(2.0 * HOUR_S);
     let makespan_s = outcome.makespan_s(&scenario).expect("all nodes have the content");
-    let (ratio, copies) = (makespan_s / scenario.bound_s(), outcome.sent_bytes[0] as f64 / BYTES as f64);
+    let ratio = makespan_s / scenario.bound_s();
+    let copies = outcome.sent_bytes[0] as f64 / BYTES as f64;
     println!(
         "{nodes} nodes: {makespan_s:.0} s, {ratio:.3} × the bound; the source sent {copies:.3} copies; {} events; {peak_bytes} bytes in each planner",
         outcome.events
@@ -66,7 +68,8 @@ fn the_memory_of_a_planner_follows_from_the_pieces_and_the_neighbours() {
         let outcome = world.run(1.5_f64.powi(step) * scenario.bound_s() / 5000.0);
         outcome.counters.verified >= 20 * nodes as u64 && outcome.sent_bytes.iter().all(|sent| *sent > 0)
     });
-    let (memory, map_bytes) = (planner_bytes(nodes), scenario.units() as usize / 8);
+    let memory = planner_bytes(nodes);
+    let map_bytes = scenario.units() as usize / 8;
     println!("{} pieces, {nodes} nodes: {memory} bytes in each planner", scenario.units());
     assert!(all_have_sent, "all nodes exchange pieces");
     assert!((16 * map_bytes..50 * map_bytes + 100_000).contains(&memory), "{memory}");
@@ -74,7 +77,8 @@ fn the_memory_of_a_planner_follows_from_the_pieces_and_the_neighbours() {
 
 #[test]
 fn members_and_directory_take_little_memory_for_each_member() {
-    let (members, ids) = (nodes(), if full() { 1000 } else { 50 });
+    let members = nodes();
+    let ids = if full() { 1000 } else { 50 };
     let measured = large_cluster(members, ids, 1);
     println!("{members} members with {ids} ids each: {measured:?}");
     assert!(measured.directory_entries >= members - 1, "it indexes the id that all hold");

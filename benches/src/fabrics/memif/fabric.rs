@@ -38,7 +38,8 @@ fn packet(port: DpdkPort, work: Workload, is_sender: bool) -> PacketFabric<Ether
 
 /// Serves reads until the process is killed.
 pub(super) fn serve(port: DpdkPort, work: Workload) -> Measurement {
-    let (mut packet, mut done) = (packet(port, work, true), Vec::new());
+    let mut packet = packet(port, work, true);
+    let mut done = Vec::new();
     loop {
         packet.poll(Instant::now(), &mut done);
         done.clear();
@@ -55,7 +56,8 @@ fn prove(packet: &mut PacketFabric<Ether<DpdkPort>>, done: &mut Vec<Completion>)
 
 /// Reads pieces for about `duration`.
 pub(super) fn receive(port: DpdkPort, work: Workload, duration: Duration) -> Measurement {
-    let (mut packet, mut done) = (packet(port, work, false), Vec::new());
+    let mut packet = packet(port, work, false);
+    let mut done = Vec::new();
     prove(&mut packet, &mut done);
     let mut target = Target::new(COLD).expect("memory");
     let mut read = |bytes: u64| read_all(&mut packet, &[PATH], bytes, &mut target).expect("all pieces");
@@ -70,12 +72,14 @@ pub(super) fn receive(port: DpdkPort, work: Workload, duration: Duration) -> Mea
 
 /// Repeats a read of 64 bytes for `duration`.
 pub(super) fn latency(port: DpdkPort, duration: Duration) -> Measurement {
-    let (mut packet, mut done) = (packet(port, Workload::Latency, false), Vec::new());
+    let mut packet = packet(port, Workload::Latency, false);
+    let mut done = Vec::new();
     prove(&mut packet, &mut done);
     let pool = Pool::new(4 << 20).expect("memory");
     let mut buffer = pool.take();
     let mut latencies_ns: Vec<u32> = Vec::with_capacity(4 << 20);
-    let (started, mut measurement) = (Instant::now(), Measurement::default());
+    let started = Instant::now();
+    let mut measurement = Measurement::default();
     let mut tag = 0;
     loop {
         let requested_at = Instant::now();

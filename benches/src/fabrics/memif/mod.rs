@@ -126,7 +126,8 @@ pub fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<(
         }
     };
     let duration = Duration::from_millis(if quick { 300 } else { 1_000 });
-    let (mut best, mut best_of_ethernet) = (None, None);
+    let mut best = None;
+    let mut best_of_ethernet = None;
     for zero_copy in [false, true] {
         let kind = if zero_copy { "zero-copy" } else { "copying" };
         for frame_bytes in [1_514, 9_014, 64_000] {
@@ -217,7 +218,8 @@ fn measure(plugin: &std::path::Path, setup: Setup) -> io::Result<Measurement> {
     // exits.
     let mut text = String::new();
     let mut out = receiver.0.stdout.take().ok_or_else(|| io::Error::other("it has no output"))?;
-    let (mut byte, until) = ([0], Instant::now() + TIMEOUT + 2 * setup.time);
+    let mut byte = [0];
+    let until = Instant::now() + TIMEOUT + 2 * setup.time;
     while Instant::now() < until && out.read(&mut byte)? == 1 && byte[0] != b'\n' {
         text.push(char::from(byte[0]));
     }
@@ -248,7 +250,8 @@ pub fn run(arguments: &[String]) {
     let numbers: Vec<usize> = numbers.iter().map(|number| number.parse().expect("a number")).collect();
     let [frame_bytes, ms] = numbers[..] else { panic!("{arguments:?}") };
     let (work, _) = WORKLOADS.into_iter().find(|(_, name)| name == work).expect("a known workload");
-    let (receiver, duration) = (end == "take", Duration::from_millis(ms as u64));
+    let receiver = end == "take";
+    let duration = Duration::from_millis(ms as u64);
     let mut options = DpdkOptions {
         frame_max_bytes: Some(frame_bytes.max(1_514)),
         huge_pages: HugePages::Auto,

@@ -78,7 +78,9 @@ pub fn cut_power<'a>(
         kept.shuffle(random);
     }
     let mut faults = Faults { dropped: unflushed.len() - kept.len(), ..Faults::default() };
-    let (mut landed, mut arrived, mut first_missing) = (Vec::new(), vec![false; unflushed.len()], 0);
+    let mut landed = Vec::new();
+    let mut arrived = vec![false; unflushed.len()];
+    let mut first_missing = 0;
     for index in kept {
         faults.reordered += usize::from(index > first_missing);
         arrived[index] = true;
@@ -139,7 +141,8 @@ pub fn choose<'a>(
     candidates.shuffle(random);
     let mut candidates = candidates.into_iter().cycle();
 
-    let (mut cuts, mut seen) = (Vec::new(), HashSet::new());
+    let mut cuts = Vec::new();
+    let mut seen = HashSet::new();
     for pass in 0..PASSES {
         let mut chosen: Vec<usize> = match pass {
             0 => std::mem::take(&mut strict),

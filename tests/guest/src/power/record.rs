@@ -48,7 +48,9 @@ fn append(record: &mut impl io::Write, offset_bytes: u64, bytes: &[u8]) -> io::R
 
 /// Splits a record at its flushes. The last epoch has no flush.
 pub fn epochs(record: &[u8]) -> anyhow::Result<Vec<Epoch<'_>>> {
-    let (mut epochs, mut writes, mut rest) = (Vec::new(), Vec::new(), record);
+    let mut epochs = Vec::new();
+    let mut writes = Vec::new();
+    let mut rest = record;
     while !rest.is_empty() {
         let (write, after) = split_entry(rest).context("the record ends inside an entry")?;
         rest = after;

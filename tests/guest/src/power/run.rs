@@ -147,13 +147,16 @@ impl Run {
         let promises: Promises = serde_json::from_slice(&fs::read(dir.join(PROMISES))?)?;
         let record = fs::read(dir.join(RECORD))?;
         let epochs = record::epochs(&record)?;
-        let (span, random) = (promises.start..=promises.end, &mut StdRng::seed_from_u64(self.seed));
+        let span = promises.start..=promises.end;
+        let random = &mut StdRng::seed_from_u64(self.seed);
         let cuts = crash::choose(&epochs, span, &promises.acknowledgements(), self.images, random);
         ensure!(cuts.len() == self.images, "the record gives only {} different images", cuts.len());
 
-        let (mut report, mut states) = (Report::default(), HashSet::new());
-        let (mut medium, mut inspector, file) =
-            (Medium::new(&epochs), Inspector::default(), scratch("image"));
+        let mut report = Report::default();
+        let mut states = HashSet::new();
+        let mut medium = Medium::new(&epochs);
+        let mut inspector = Inspector::default();
+        let file = scratch("image");
         for (number, cut) in
             (self.first..).zip(&cuts).filter(|(number, _)| only.is_none_or(|only| only == *number))
         {

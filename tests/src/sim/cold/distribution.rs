@@ -25,10 +25,12 @@ impl World {
     /// Makes two nodes sources of each other.
     pub(super) fn connect(&mut self, first: u32, second: u32) {
         for (from, to) in [(first, second), (second, first)] {
-            let (now_us, sender) = (self.now / 1000, &self.nodes[from as usize]);
+            let now_us = self.now / 1000;
+            let sender = &self.nodes[from as usize];
             let size_bytes = Some(self.units * PIECE_BYTES);
             let have = Have { size_bytes, have: sender.have.clone(), holes: PieceSet::default() };
-            let (id, is_alive) = (sender.id, sender.alive);
+            let id = sender.id;
+            let is_alive = sender.alive;
             let node = &mut self.nodes[to as usize];
             if is_alive && node.alive && node.neighbours.insert(from) {
                 node.planner.add_source(now_us, id, SourceInfo { distance: 1 });
@@ -59,7 +61,8 @@ impl World {
 
     pub(super) fn announce(&mut self, from: u32) {
         let sender = &mut self.nodes[from as usize];
-        let (id, pieces) = (sender.id, std::mem::take(&mut sender.new_pieces));
+        let id = sender.id;
+        let pieces = std::mem::take(&mut sender.new_pieces);
         for to in sender.neighbours.clone() {
             let node = &mut self.nodes[to as usize];
             if node.alive && node.finished_ns.is_none() {
@@ -137,7 +140,8 @@ impl World {
     }
 
     pub(super) fn lost(&mut self, node_index: u32, peer: u32) {
-        let (now_us, id) = (self.now / 1000, self.nodes[peer as usize].id);
+        let now_us = self.now / 1000;
+        let id = self.nodes[peer as usize].id;
         let node = &mut self.nodes[node_index as usize];
         if node.alive && node.neighbours.remove(&peer) {
             node.planner.remove_source(now_us, &id);

@@ -36,7 +36,8 @@ pub struct Scenario {
 impl Scenario {
     /// Returns a scenario without faults.
     pub fn new(seed: u64, size_bytes: u64, nodes: usize, origin_rate: f64, node_rate: f64) -> Self {
-        let (unit_bytes, crashes) = (PIECE_BYTES, Vec::new());
+        let unit_bytes = PIECE_BYTES;
+        let crashes = Vec::new();
         Self { seed, size_bytes, nodes, origin_rate, node_rate, unit_bytes, crashes }
     }
 

@@ -40,7 +40,9 @@ impl World {
     }
 
     pub(super) fn send_report(&mut self, node_index: u32) {
-        let (now, host, all) = (self.instant(), self.host(node_index), 0..self.units);
+        let now = self.instant();
+        let host = self.host(node_index);
+        let all = 0..self.units;
         let capacity = self.capacity(self.nodes[node_index as usize].reading.len());
         let node = &mut self.nodes[node_index as usize];
         if !node.alive || node.report_due_ns.take_if(|due_ns| *due_ns <= self.now).is_none() {
@@ -63,7 +65,8 @@ impl World {
     }
 
     pub(super) fn handle_report(&mut self, node_index: u32, host_index: u32, report: Report<()>) {
-        let (now, id) = (self.instant(), self.nodes[node_index as usize].id);
+        let now = self.instant();
+        let id = self.nodes[node_index as usize].id;
         let host = &mut self.nodes[host_index as usize];
         if !host.alive {
             let after = if host.silent { READER_TIMEOUT.as_nanos() as u64 } else { LATENCY_NS };

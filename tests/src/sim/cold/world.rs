@@ -128,8 +128,8 @@ impl World {
     /// Creates the nodes, and schedules their starts and crashes.
     pub fn new(scenario: Scenario) -> Self {
         let mut rng = StdRng::seed_from_u64(scenario.seed);
-        let (draft, units) =
-            (BlobId::from_bytes(rng.random()), scenario.size_bytes.div_ceil(scenario.unit_bytes));
+        let draft = BlobId::from_bytes(rng.random());
+        let units = scenario.size_bytes.div_ceil(scenario.unit_bytes);
         let limits = Limits { bytes_in_flight: IN_FLIGHT * PIECE_BYTES, ..Limits::default() };
         let mut node = |_| {
             let id = NodeId::from_bytes(rng.random());

@@ -46,7 +46,8 @@ impl Content {
     pub(super) fn check(&self, index: u64, damaged: bool) -> (bool, bool) {
         *self.checked[index as usize][usize::from(damaged)].get_or_init(|| {
             let original = &self.pieces[index as usize];
-            let (mut bytes, len) = (original.to_vec(), original.len());
+            let mut bytes = original.to_vec();
+            let len = original.len();
             bytes[len / 2] ^= u8::from(damaged);
             let correct = *bytes == **original;
             (Verified::check(bytes, len, Expected::Piece(&self.outboard, index)).is_ok(), correct)

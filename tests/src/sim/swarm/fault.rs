@@ -73,7 +73,8 @@ pub fn chaos(seed: u64) -> Scenario {
                 scenario.faults.push((later, Fault::Heal));
             }
             3 => {
-                let (to, lost) = (rng.random_range(0..16), rng.random_range(1..1000));
+                let to = rng.random_range(0..16);
+                let lost = rng.random_range(1..1000);
                 scenario.faults.push((time_us, Fault::Loss(node, to, lost)));
             }
             4 => scenario.faults.push((time_us, Fault::Damage(node, rng.random_range(0..units)))),
@@ -180,7 +181,8 @@ impl World {
 
     /// Returns whether two nodes can connect. Otherwise the first retries later, while it is incomplete.
     pub(super) fn can_connect(&mut self, a: u32, b: u32) -> bool {
-        let (one, other) = (&self.nodes[a as usize], &self.nodes[b as usize]);
+        let one = &self.nodes[a as usize];
+        let other = &self.nodes[b as usize];
         let able = |node: &Node| node.alive && (node.pulls || node.have.is_full());
         // A half-open session is closed on both sides before it is established again.
         let half = one.peers.contains(&b) != other.peers.contains(&a);
@@ -218,7 +220,8 @@ impl World {
 
     /// Returns the pieces and holes that a node advertises.
     pub(super) fn advertised(&self, node_index: u32) -> (PieceSet, PieceSet) {
-        let (node, units) = (&self.nodes[node_index as usize], self.scenario.units());
+        let node = &self.nodes[node_index as usize];
+        let units = self.scenario.units();
         if !node.lies {
             return (node.have.clone(), PieceSet::default());
         }

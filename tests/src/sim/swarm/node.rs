@@ -165,7 +165,9 @@ impl World {
             let info = SourceInfo { distance: self.distance(from, to) };
             let (have, holes) = self.advertised(from);
             let have = Have { size_bytes: Some(self.size), have, holes };
-            let (node, blob, now) = (node_id(from as usize), self.blob, self.clock(to));
+            let node = node_id(from as usize);
+            let blob = self.blob;
+            let now = self.clock(to);
             self.nodes[to as usize].plan(|planner| {
                 planner.add_source(now, node, info);
                 planner.handle_have(now, &node, &blob, have);
@@ -233,7 +235,8 @@ impl World {
         }
         let node = &mut self.nodes[node_index as usize];
         if self.scenario.content.is_some() {
-            let (peak, usage) = (&mut self.peak_usage, node.planner.usage());
+            let peak = &mut self.peak_usage;
+            let usage = node.planner.usage();
             peak.bytes_in_flight = peak.bytes_in_flight.max(usage.bytes_in_flight);
             peak.reads_per_source = peak.reads_per_source.max(usage.reads_per_source);
             peak.sources = peak.sources.max(usage.sources);
@@ -288,10 +291,12 @@ impl World {
     fn send(&mut self, read: Read) {
         let duration_ns = self.transmission_ns(read.bytes, self.scenario.nodes[read.server as usize].up);
         let is_remote = self.distance(read.server, read.reader) > 1;
-        let (server, mut sending) = (&mut self.nodes[read.server as usize], None);
+        let server = &mut self.nodes[read.server as usize];
+        let mut sending = None;
         let is_piece = self.scenario.unit_bytes == PIECE_BYTES;
         if is_piece && read.index != OUTBOARD {
-            let (peer, is_complete) = (node_id(read.reader as usize), server.finished_ns.is_some());
+            let peer = node_id(read.reader as usize);
+            let is_complete = server.finished_ns.is_some();
             let request = PieceRequest { peer, blob: self.blob, index: read.index.into(), is_complete };
             sending = server.links.sends.begin(self.now / 1000, request, || is_remote);
             if sending.is_none() {
@@ -332,7 +337,8 @@ impl World {
             let latency = self.latency(read.server, read.reader);
             let duration_ns = self.transmission_ns(read.bytes, self.scenario.wan.rate);
             let zone = |node_index: u32| self.scenario.nodes[node_index as usize].zone;
-            let (from, to) = (zone(read.server), zone(read.reader));
+            let from = zone(read.server);
+            let to = zone(read.reader);
             let across = self.wan_links.cross(self.now, from, to, u64::from(read.bytes), duration_ns);
             self.push(across + latency, Event::Crossed(read));
         } else {
@@ -359,7 +365,8 @@ impl World {
     }
 
     fn arrived(&mut self, read: Read) {
-        let (blob, now) = (self.blob, self.clock(read.reader));
+        let blob = self.blob;
+        let now = self.clock(read.reader);
         self.update_trace(read.tag ^ u64::from(read.index) << 40 ^ u64::from(read.reader) << 20);
         let node = &mut self.nodes[read.reader as usize];
         if node.epoch != read.epochs[0] || !node.alive {

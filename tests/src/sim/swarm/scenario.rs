@@ -104,7 +104,8 @@ impl Scenario {
     /// Crashes a tenth of the pullers one by one during the transfer, half of them silently. Slows a
     /// twentieth to a tenth of their bandwidth.
     pub fn with_failures(mut self) -> Self {
-        let (count, total_us) = (self.nodes.len() as u64 - 1, self.bound_s() * 1e6);
+        let count = self.nodes.len() as u64 - 1;
+        let total_us = self.bound_s() * 1e6;
         for at in 1..=count {
             let node = &mut self.nodes[at as usize];
             if at % 10 == 3 {

@@ -131,7 +131,8 @@ impl Outcome {
 
     /// Returns whether all planners stayed within their limits.
     pub fn keeps_limits(&self, scenario: &Scenario) -> bool {
-        let (limits, usage) = (scenario.limits(), self.peak_usage);
+        let limits = scenario.limits();
+        let usage = self.peak_usage;
         usage.bytes_in_flight <= limits.bytes_in_flight
             && usage.reads_per_source <= limits.reads_per_source
             && usage.sources <= limits.sources

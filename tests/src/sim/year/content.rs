@@ -112,7 +112,8 @@ impl World {
     }
 
     fn write_name(&mut self, writer: usize, name: &RefName, id: Option<ObjectId>) {
-        let (change, now_ms) = (Change { name: name.clone(), id, expect: None }, self.now_ms());
+        let change = Change { name: name.clone(), id, expect: None };
+        let now_ms = self.now_ms();
         let revoked = |node: &NodeId| self.first.revocations.contains(node);
         match self.first.refs.prepare_change(&change, &self.nodes[writer].signer, now_ms, revoked) {
             Ok(Step::Write(record)) => self.first.merge_name(&record, now_ms),
@@ -138,14 +139,16 @@ impl World {
     }
 
     fn set_policy(&mut self, id: ObjectId, wanted: Option<CopyRequirement>) {
-        let (writer, now_ms) = (self.any_running(0..self.nodes.len()), self.now_ms());
+        let writer = self.any_running(0..self.nodes.len());
+        let now_ms = self.now_ms();
         let policy = self.first.policies.sign(CLUSTER, id, wanted, &self.nodes[writer].signer, now_ms);
         self.first.merge_policy(&policy.expect("room for a policy"), now_ms);
     }
 
     /// Records a URL mapping, signed by a random node, on the first observer.
     fn read_url(&mut self, version: usize) {
-        let (reader, blob) = (self.any_running(0..self.nodes.len()), blob(version, 1));
+        let reader = self.any_running(0..self.nodes.len());
+        let blob = blob(version, 1);
         let file = SourceFile {
             url: format!("https://hub.example.com/org/model/resolve/{version:040}/model.safetensors"),
             version: Version::Sha256(*blob.as_bytes()),
@@ -153,7 +156,8 @@ impl World {
             ranges: true,
             part: None,
         };
-        let (key, read_ms) = (file.key(), self.now_ms());
+        let key = file.key();
+        let read_ms = self.now_ms();
         let mapping = Mapping {
             cluster: CLUSTER,
             file,
@@ -168,7 +172,8 @@ impl World {
     }
 
     pub(super) fn fetch_and_announce(&mut self) {
-        let (now_ms, me) = (self.now_ms(), self.nodes[0].id);
+        let now_ms = self.now_ms();
+        let me = self.nodes[0].id;
         let runs = |node: &Node| node.state == State::Running;
         for node in self.nodes.iter_mut().filter(|node| runs(node)) {
             node.evicted.clear();
@@ -197,8 +202,8 @@ impl World {
             found
         };
         for node in self.nodes[1..].iter().filter(|node| runs(node)) {
-            let (holds, dropped) =
-                (for_observer(&mut node.store.iter()), for_observer(&mut node.evicted.iter()));
+            let holds = for_observer(&mut node.store.iter());
+            let dropped = for_observer(&mut node.evicted.iter());
             self.index.receive(node, holds, dropped, now_ms);
         }
         self.index.end(|node| runs(&self.nodes[self.indexes[node]]), now_ms);
@@ -206,7 +211,9 @@ impl World {
 
     /// The first observer keeps its copies of today's policies, and releases those of removed policies.
     pub(super) fn keep_copies(&mut self) {
-        let (now, now_ms, me) = (Instant::now(), self.now_ms(), self.nodes[0].id);
+        let now = Instant::now();
+        let now_ms = self.now_ms();
+        let me = self.nodes[0].id;
         let running = self.nodes.iter().filter(|node| node.state == State::Running);
         let candidates: Vec<Candidate> = running
             .map(|node| Candidate {

@@ -77,7 +77,8 @@ impl World {
     }
 
     pub(super) fn revoke(&mut self, node_index: usize) {
-        let (node, now_ms) = (self.nodes[node_index].id, self.now_ms());
+        let node = self.nodes[node_index].id;
+        let now_ms = self.now_ms();
         let list = self.first.revocations.next_list(Some(node), now_ms).expect("the list has room");
         self.first.merge_revocations(&self.authority.sign(&list));
         self.gossip.block(node);

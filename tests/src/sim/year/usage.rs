@@ -40,7 +40,8 @@ pub type Month = BTreeMap<Table, Usage>;
 
 /// The mean of several measurements.
 pub(super) fn mean(days: &[Month]) -> Month {
-    let (mut month, count) = (Month::new(), days.len() as f64);
+    let mut month = Month::new();
+    let count = days.len() as f64;
     for (table, usage) in days.iter().flatten() {
         let sum = month.entry(*table).or_default();
         sum.entries += usage.entries / count;

@@ -168,7 +168,8 @@ impl World {
             let (entries, bytes) = self.first.stored(table);
             (table, usage(entries, permanent, account, bytes))
         };
-        let (members, revoked) = (self.first.roster.len(), self.first.revocations.nodes().len());
+        let members = self.first.roster.len();
+        let revoked = self.first.revocations.nodes().len();
         let list_bytes = self.first.revocations.signed().map_or(0, Signed::encoded_bytes);
         let is_old = |at_ms: &&u64| **at_ms + TOMBSTONE_LIFETIME_MS < self.now_ms();
         let own_tombstones = self.catalogue.removed_by_observer_ms.iter().filter(is_old).count();
@@ -205,7 +206,8 @@ fn catch_up(tables: &mut Tables, from: &Tables, nodes: &[Node], now_ms: u64) {
 /// # Panics
 /// If an observer lacks a running member, a name or a policy, or if forgotten records circulate.
 pub fn run(scenario: Scenario) -> Year {
-    let (mut world, mut months) = (World::new(scenario), Vec::new());
+    let mut world = World::new(scenario);
+    let mut months = Vec::new();
     for month in 1..=12 {
         let mut days = Vec::new();
         while world.day < month * DAYS / 12 {

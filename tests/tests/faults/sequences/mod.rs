@@ -51,7 +51,8 @@ fn work(number: usize, next: &AtomicU64, end: u64, tally: &Mutex<Statistics>) {
         if first >= end {
             return;
         }
-        let (mut world, mut ids) = (World::start(number), Vec::new());
+        let mut world = World::start(number);
+        let mut ids = Vec::new();
         for seed in first..end.min(first + SEQUENCES_PER_CLUSTER) {
             let mut counted = Statistics::default();
             ids.extend(Sequence::new(seed, &mut world, &mut counted).run());
@@ -64,12 +65,14 @@ fn work(number: usize, next: &AtomicU64, end: u64, tally: &Mutex<Statistics>) {
 #[test]
 fn random_faults_lose_and_mix_no_content() {
     let seeds = seeds();
-    let (next, tally) = (AtomicU64::new(seeds.start), Mutex::default());
+    let next = AtomicU64::new(seeds.start);
+    let tally = Mutex::default();
     // Much of the time is waiting for processes to start.
     let workers = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 4).clamp(1, 4);
     std::thread::scope(|scope| {
         for number in 0..workers {
-            let (next, tally) = (&next, &tally);
+            let next = &next;
+            let tally = &tally;
             scope.spawn(move || work(number, next, seeds.end, tally));
         }
     });

@@ -87,7 +87,9 @@ impl<'a> Sequence<'a> {
     pub fn new(seed: u64, world: &'a mut World, tally: &'a mut Statistics) -> Self {
         let dir = world.cluster.path(&format!("sequence-{seed}"));
         std::fs::create_dir_all(dir.join("to")).expect("a directory");
-        let (urls, steps, started_at) = (Vec::new(), Vec::new(), Instant::now());
+        let urls = Vec::new();
+        let steps = Vec::new();
+        let started_at = Instant::now();
         Self {
             seed,
             world,
@@ -154,7 +156,8 @@ impl<'a> Sequence<'a> {
             [Client, Velod, Control, Node, Restart][(self.seed as usize + step as usize / 3) % 5]
         });
         if let Some(fault) = interruption {
-            let (node_index, after) = (random.random_range(0..NODES), random.random_range(0..400));
+            let node_index = random.random_range(0..NODES);
+            let after = random.random_range(0..400);
             std::thread::sleep(Duration::from_millis(after));
             self.interrupt(fault, node_index, running[0].child.id());
         }
@@ -189,7 +192,8 @@ impl<'a> Sequence<'a> {
 
     fn put(&mut self, source: &str, random: &mut SmallRng) -> Operation {
         let before = self.known(random).map(|(_, content)| content).filter(|_| random.random_bool(0.5));
-        let (content, source) = (model::content(random, before.as_ref()), self.dir.join(source));
+        let content = model::content(random, before.as_ref());
+        let source = self.dir.join(source);
         model::write(&content, &source);
         let node_index = random.random_range(0..NODES);
         let name = random.random_bool(0.5).then(|| format!("sequence-{}/of-{node_index}", self.seed));
@@ -282,8 +286,10 @@ impl<'a> Sequence<'a> {
     }
 
     fn import_of(&mut self, path: &str, may_succeed: bool, random: &mut SmallRng) -> Operation {
-        let (url, first) = (self.world.server.url(path), self.world.server.versions(path));
-        let (node_index, to) = (random.random_range(0..NODES), self.destination(true, random));
+        let url = self.world.server.url(path);
+        let first = self.world.server.versions(path);
+        let node_index = random.random_range(0..NODES);
+        let to = self.destination(true, random);
         let intent = Intent::Import { path: path.to_owned(), first, to: to.clone(), may_succeed };
         let full = self.dir.join("to").join(to);
         let words = ["--json", "get", &url, text(&full), "--keep-copy"];
@@ -302,7 +308,9 @@ impl<'a> Sequence<'a> {
 
     /// Waits for concurrent operations and applies their results to the model.
     fn finish(&mut self, running: Vec<Operation>, interruption: Option<Interruption>) {
-        let (mut files, mut names, mut branches) = (Vec::new(), Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut names = Vec::new();
+        let mut branches = Vec::new();
         for (number, Operation { description, intent, child, .. }) in running.into_iter().enumerate() {
             let ended = output(child, &description);
             let is_cut =

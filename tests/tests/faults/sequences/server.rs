@@ -67,7 +67,10 @@ impl Faults {
     /// Draws transient faults for a file of `size` bytes.
     pub fn draw(random: &mut SmallRng, size: usize) -> Self {
         let mut some = |max: u32| if random.random_bool(0.5) { random.random_range(1..=max) } else { 0 };
-        let (changes, rejected, truncated, delayed) = (some(2), some(2), some(2), some(4));
+        let changes = some(2);
+        let rejected = some(2);
+        let truncated = some(2);
+        let delayed = some(4);
         let changes = (0..changes).map(|_| random.random_range(0..=size as u64)).collect();
         Self { changes, rejected, truncated, delayed, ..Self::default() }
     }
@@ -243,7 +246,8 @@ impl Shared {
 impl State {
     fn respond(&mut self, request: &Request) -> Response {
         let Some(file) = self.files.get_mut(&request.path) else { return Response::status("404 Not Found") };
-        let (random, faults) = (&mut file.random, &mut file.faults);
+        let random = &mut file.random;
+        let faults = &mut file.faults;
         let mut happens = |left: &mut u32, count: &mut u32| {
             let happens = *left > 0 && random.random_bool(0.5);
             *left -= u32::from(happens);
@@ -272,7 +276,9 @@ impl State {
         if file.features.conditions && request.condition.as_ref().is_some_and(|wanted| *wanted != version) {
             return Response::status("412 Precondition Failed");
         }
-        let (mut status, mut headers, mut part) = ("200 OK", String::new(), 0..body.len());
+        let mut status = "200 OK";
+        let mut headers = String::new();
+        let mut part = 0..body.len();
         if let Some((from, to)) = request.range.filter(|_| file.features.ranges) {
             let end = to.map_or(body.len(), |last| (last + 1).min(body.len()));
             if from >= end {
@@ -331,7 +337,8 @@ impl Request {
         };
         let first = line()?;
         let mut words = first.split(' ');
-        let (method, path) = (words.next()?, words.next()?);
+        let method = words.next()?;
+        let path = words.next()?;
         let mut request =
             Self { is_head: method == "HEAD", path: path.to_owned(), range: None, condition: None };
         loop {

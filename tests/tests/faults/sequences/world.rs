@@ -56,7 +56,8 @@ impl World {
         let mut cluster = Cluster::start_with(1, &settings(0));
         (1..NODES).for_each(|node| _ = cluster.join(&settings(node)));
         cluster.wait_for_members();
-        let (mut author, origin) = (Author::new(&cluster.path("work.git"), 1), cluster.path("origin.git"));
+        let mut author = Author::new(&cluster.path("work.git"), 1);
+        let origin = cluster.path("origin.git");
         author.write("main", 5);
         git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
         cluster.nodes[0].ok(&["repo", "add", text(&origin), "--name", "project", "--ack", "zone"]);

@@ -78,7 +78,8 @@ fn delete(path: &Path) {
 /// Describes how a copy differs from its source.
 fn difference(source: &Path, copy: &Path) -> Option<String> {
     if source.is_dir() {
-        let (entries, copied) = (listing(source), listing(copy));
+        let entries = listing(source);
+        let copied = listing(copy);
         if let Some(path) =
             entries.keys().chain(copied.keys()).find(|path| entries.get(*path) != copied.get(*path))
         {
@@ -92,8 +93,8 @@ fn difference(source: &Path, copy: &Path) -> Option<String> {
         let mut files = entries.iter().filter(|(_, (kind, ..))| *kind == 'f');
         return files.find_map(|(path, _)| difference(&source.join(path), &copy.join(path)));
     }
-    let (bytes, copied) =
-        (fs::read(source).expect("the source is there"), fs::read(copy).unwrap_or_default());
+    let bytes = fs::read(source).expect("the source is there");
+    let copied = fs::read(copy).unwrap_or_default();
     (bytes != copied).then(|| {
         let offset = bytes.iter().zip(&copied).take_while(|(one, other)| one == other).count();
         let found = &copied[offset..copied.len().min(offset + 16)];
@@ -173,7 +174,8 @@ impl<'a> Client<'a> {
         self.release(home);
         let source = self.world.path(&format!("source-{}-{home}", self.number));
         delete(&source);
-        let (seed, bytes) = (self.random.random(), self.random.random_range(LARGEST / 2..LARGEST));
+        let seed = self.random.random();
+        let bytes = self.random.random_range(LARGEST / 2..LARGEST);
         match self.random.random_range(0..8) {
             0 => random_file(&source, seed, bytes % 100_000 + 2),
             1..=4 => random_file(&source, seed, bytes),

@@ -118,7 +118,8 @@ pub fn inject(world: &World, lane: &[Fault], seed: u64, longest: Duration, end: 
         for &fault in &lane {
             let gap = longest.mul_f64(random.random_range(0.0..3.0));
             let duration = longest.mul_f64(random.random_range(0.05..1.0));
-            let (node_index, variant) = (random.random_range(0..NODES), random.random());
+            let node_index = random.random_range(0..NODES);
+            let variant = random.random();
             if pass > 0 && Instant::now() + gap + duration > end {
                 return;
             }

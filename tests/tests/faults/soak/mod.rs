@@ -115,7 +115,8 @@ fn resources_return_to_their_baseline() {
         round(&world, &mut random, left, Some(longest_fault));
         guarded(&world, || {
             let usage = Usage::returned_to(&baseline, &world);
-            let (table, counts) = (usage.table(&baseline), journal.counts());
+            let table = usage.table(&baseline);
+            let counts = journal.counts();
             journal.print(&format!("checkpoint {number} of {rounds}\n{table}{counts}"));
             usage.excesses(&baseline).iter().for_each(|excess| journal.fail(excess));
         });

@@ -20,7 +20,8 @@ pub struct Pushes<'a> {
 impl<'a> Pushes<'a> {
     /// Replicates a new repository.
     pub fn new(world: &'a World, seed: u64) -> Self {
-        let (work, origin) = (world.path("work.git"), world.path("origin.git"));
+        let work = world.path("work.git");
+        let origin = world.path("origin.git");
         for dir in [&work, &origin] {
             let _ = fs::remove_dir_all(dir);
         }
@@ -40,7 +41,8 @@ impl<'a> Pushes<'a> {
         let world = self.world;
         world.journal.count("Push");
         self.author.write("main", 1);
-        let (work, arguments) = (self.author.dir(), ["push", "--quiet", text(&self.origin), "main"]);
+        let work = self.author.dir();
+        let arguments = ["push", "--quiet", text(&self.origin), "main"];
         // The hook of the repository connects to the node's loopback address.
         let push = || world.hub.ends[0].run(|| run(world, git_command(work).args(arguments), None));
         if eventually(world, "a push", push).is_none() {

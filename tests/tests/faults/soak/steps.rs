@@ -35,7 +35,9 @@ fn overdue(world: &World, started_at: Instant) -> bool {
 /// Repeats an attempt until it succeeds. Records a failed check if it does not succeed within [`RECOVERY`]
 /// without faults.
 pub fn eventually<T>(world: &World, description: &str, mut attempt: impl FnMut() -> Attempt<T>) -> Option<T> {
-    let (started_at, mut hold, mut pause) = (Instant::now(), None, Duration::from_millis(50));
+    let started_at = Instant::now();
+    let mut hold = None;
+    let mut pause = Duration::from_millis(50);
     let mut last = String::new();
     loop {
         let error = match attempt() {
@@ -79,7 +81,8 @@ pub fn run(world: &World, command: &mut Command, tolerated: Option<i32>) -> Atte
         .stdout(output.try_clone().expect("a descriptor"))
         .stderr(errors.try_clone().expect("a descriptor"));
     let mut child = command.process_group(0).spawn().expect("the program starts");
-    let (started_at, mut hold) = (Instant::now(), None);
+    let started_at = Instant::now();
+    let mut hold = None;
     let status = loop {
         if let Some(status) = child.try_wait().expect("a child") {
             break status;

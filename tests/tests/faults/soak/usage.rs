@@ -104,7 +104,8 @@ fn established_tcp_sockets(process: i32) -> u64 {
 
 impl Usage {
     fn now(world: &World) -> Self {
-        let (mut figures, mut processes) = (Vec::new(), Vec::new());
+        let mut figures = Vec::new();
+        let mut processes = Vec::new();
         for node_index in 0..NODES {
             let mut add = |owner: &str, resource, value, tolerance, items| {
                 figures.push(Measurement {
@@ -116,7 +117,8 @@ impl Usage {
                 });
             };
             let [up, velod, control] = world.processes(node_index);
-            let (pooled, streams) = (unix_sockets(control), established_tcp_sockets(velod));
+            let pooled = unix_sockets(control);
+            let streams = established_tcp_sockets(velod);
             let inotify =
                 descriptors(velod).iter().filter(|name| *name == "anon_inode:inotify").count() as u64;
             // Each pooled connection has two descriptors and one thread in velod, and one descriptor in
@@ -127,7 +129,8 @@ impl Usage {
                 ("velod", velod, 2 * pooled + streams + inotify, pooled, 0, BUFFER_BYTES >> 10),
                 ("control", control, pooled, 0, BLOCKING_THREADS, 0),
             ] {
-                let (files, threads) = (descriptors(process), threads(process));
+                let files = descriptors(process);
+                let threads = threads(process);
                 add(name, "descriptors", (files.len() as u64).saturating_sub(counted_files), 0, files);
                 add(
                     name,

@@ -131,7 +131,8 @@ impl World {
 
     /// The process ids of `velo up`, velod and velo-control.
     pub fn processes(&self, node_index: usize) -> [i32; 3] {
-        let (velod, control) = (self.nodes[node_index].velod_pid(), self.nodes[node_index].control_pid());
+        let velod = self.nodes[node_index].velod_pid();
+        let control = self.nodes[node_index].control_pid();
         [self.supervisors[node_index], velod, control]
     }
 

@@ -69,7 +69,8 @@ fn a_sync_follows_the_users_settings_and_publishes_only_complete_installations()
         return skip("velo env: npm is not installed");
     }
     let cluster = Cluster::start(1);
-    let (project, npmrc) = (cluster.path("project"), cluster.path("npmrc"));
+    let project = cluster.path("project");
+    let npmrc = cluster.path("npmrc");
     let settings = [
         ("npm_config_cache", cluster.path("cache")),
         ("npm_config_offline", "true".into()),

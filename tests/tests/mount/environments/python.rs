@@ -22,7 +22,8 @@ struct Fixture {
 impl Fixture {
     fn start() -> Option<Self> {
         let uv = tool("uv", "uv")?;
-        let (cluster, python) = (Cluster::start(2), uv.with_file_name("python"));
+        let cluster = Cluster::start(2);
+        let python = uv.with_file_name("python");
         stdout(Command::new(&python).arg(INDEX).arg(cluster.path("index")));
         let index = Service::start(|port| {
             let mut server = Command::new(&python);

@@ -52,7 +52,8 @@ impl Running {
     fn start(mut command: Command) -> (Self, String) {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        let (mut running, mut line) = (Self(child, output), String::new());
+        let mut running = Self(child, output);
+        let mut line = String::new();
         assert_ne!(running.1.read_line(&mut line).unwrap(), 0);
         (running, line.trim().to_owned())
     }
@@ -131,7 +132,8 @@ fn a_tenant_keeps_the_files_that_reach_the_store_after_its_start() {
 #[test]
 fn twenty_tenants_share_pages_but_neither_files_nor_processes() {
     let Some(cluster) = cluster_with_root() else { return };
-    let (node, options) = (&cluster.nodes[0], ["--rootfs", "root", "--mount", "root:/weights"]);
+    let node = &cluster.nodes[0];
+    let options = ["--rootfs", "root", "--mount", "root:/weights"];
     let script = "for f in /data/file /weights/data/file /tmp/own /dev/shm/own; do echo private >> $f; done
                   echo ready; read go; cat /proc/$$/smaps_rollup";
     let mut tenants: Vec<_> = (0..20).map(|_| Running::start(run(&cluster, &options, script)).0).collect();
@@ -161,7 +163,8 @@ fn twenty_tenants_share_pages_but_neither_files_nor_processes() {
 fn an_image_is_the_root_and_follows_its_tag() {
     let Some(registry) = can_run().then(Registry::start).flatten() else { return };
     let cluster = Cluster::start_with(1, &registry.settings());
-    let (root, url) = (cluster.path("root"), format!("oci://{}/app:v1", registry.address));
+    let root = cluster.path("root");
+    let url = format!("oci://{}/app:v1", registry.address);
     write_root(&root);
     let base = shell(&root, "tar -cf - .").output().unwrap().stdout;
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };

@@ -46,8 +46,8 @@ fn another_node_continues_from_the_saved_writes() {
             [&["run", "--restore", "job", "--save", "job"], options, &["--", "sh", "-ec", script]].concat();
         super::velo(&cluster.nodes[1], &words)
     };
-    let (options, sum) =
-        (["--env", text(&second), "--mount", "model:/model"], stdout(&mut shell(&model, "cksum < weights")));
+    let options = ["--env", text(&second), "--mount", "model:/model"];
+    let sum = stdout(&mut shell(&model, "cksum < weights"));
     let files = "folder kept folder/link /model/folder /model/kept /model/weights\noriginal\nmore\nstate";
     assert_eq!(stdout(&mut resume(&options)), format!("{files}\n{sum}"));
     assert_eq!(stdout(&mut resume(&[&options[..], &["--copy"]].concat())), format!("{files}\nagain\n{sum}"));
@@ -58,7 +58,8 @@ fn another_node_continues_from_the_saved_writes() {
 #[test]
 fn a_tenant_has_what_its_project_refers_to() {
     let Some(cluster) = can_run().then(|| Cluster::start(1)) else { return };
-    let (dir, project) = (cluster.scratch.path(), cluster.path("project"));
+    let dir = cluster.scratch.path();
+    let project = cluster.path("project");
     write(&cluster.path("library/code"), "linked\n");
     write(&cluster.path("venv/pyvenv.cfg"), "");
     write(&cluster.path("venv/lib/python3/site-packages/library.pth"), text(&cluster.path("library")));

@@ -140,7 +140,8 @@ fn every_route_checks_its_right() {
     let mut settings = upstream.settings(false);
     settings.environment.push(("VELO_ORIGIN_URL", format!("file://{}", origin.path().display())));
     let cluster = Cluster::start_with(1, &settings);
-    let (node, tree) = (&cluster.nodes[0], put_model(&cluster));
+    let node = &cluster.nodes[0];
+    let tree = put_model(&cluster);
     // The policy of a prefix outlasts the request that removes that of the name.
     node.ok(&["backup", "add", "team-a/"]);
     node.ok(&["ref", "keep", NAME, "--versions", "3"]);
@@ -152,7 +153,9 @@ fn every_route_checks_its_right() {
     let all = rights.map(|right| Token::create(node, &format!("all --{right} *")));
     // The other team's prefix is a prefix of this one's.
     let other = Token::create(node, &format!("other --administer team,{}/team", upstream.url));
-    let (ended, reader, url) = (Token::ended(node), &own[1], format!("{}/{NAME}", upstream.url));
+    let ended = Token::ended(node);
+    let reader = &own[1];
+    let url = format!("{}/{NAME}", upstream.url);
     let numbers = [
         ("POST /v1/pull", json!({ "what": [NAME] }), "job"),
         ("POST /v1/imports", json!({ "url": url }), "import"),
@@ -223,16 +226,20 @@ fn every_route_checks_its_right() {
 fn no_spelling_leads_to_the_names_of_another_team() {
     let upstream = Upstream::start();
     let cluster = Cluster::start_with(1, &upstream.settings(false));
-    let (node, own_id) = (&cluster.nodes[0], put_model(&cluster));
+    let node = &cluster.nodes[0];
+    let own_id = put_model(&cluster);
     let id = node.json(&["put", text(&write_model(&cluster, "other", 2)), "--name", "team-ab/model"])["id"]
         .clone();
-    let (id, url) = (id.as_str().expect("an id"), &upstream.url);
+    let id = id.as_str().expect("an id");
+    let url = &upstream.url;
     let token =
         Token::create(node, &format!("a --administer team-a,s3://bucket/team-a,hf://team-a,{url}/team-a"));
     let names = || node.json(&["ref", "ls", "team-ab"]);
-    let (before, set) = (names(), json!({ "id": own_id }).to_string());
+    let before = names();
+    let set = json!({ "id": own_id }).to_string();
     for path in spellings() {
-        let (segment, hub_path) = (path.replace('/', "%2F"), format!("velo.{path}"));
+        let segment = path.replace('/', "%2F");
+        let hub_path = format!("velo.{path}");
         for (port, request, body) in [
             (node.http(), format!("GET /v1/refs/{path}"), ""),
             (node.http(), format!("GET /v1/history/{path}"), ""),

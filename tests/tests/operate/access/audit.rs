@@ -27,7 +27,8 @@ fn changes_and_refusals_are_logged_without_secrets() {
     let mut cluster = Cluster::start_with(1, &upstream.settings(false));
     let second = cluster.join(&Settings::default()).id();
     cluster.wait_for_members();
-    let (id, node) = (put_model(&cluster), &cluster.nodes[0]);
+    let id = put_model(&cluster);
+    let node = &cluster.nodes[0];
     let user = line(node, "changes.jsonl", &format!("PUT /v1/refs/{NAME}"))["user"].clone();
     let user = format!("user {}", user.as_str().expect("the local user"));
     let ci = Token::create(node, &format!("ci --write team-a --read {}", upstream.url));
@@ -93,7 +94,8 @@ fn changes_and_refusals_are_logged_without_secrets() {
 fn a_flood_of_refusals_stays_within_the_limit_and_displaces_no_change() {
     let extra = "[audit]\nsize = \"1MiB\"\nreads = true\n".to_owned();
     let cluster = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
-    let (id, node) = (put_model(&cluster), &cluster.nodes[0]);
+    let id = put_model(&cluster);
+    let node = &cluster.nodes[0];
     Token::create(node, "reader --read team-a").api(node, &format!("GET /v1/trees/{id}/small"), "");
     assert_eq!(line(node, "reads.jsonl", "GET /v1/trees/")["token"], "reader");
     for index in 0..3000 {

@@ -31,7 +31,8 @@ impl Shared {
             Token::create(node, &format!("{right}-{team} --{right} {team},s3://bucket/{team},hf://{team}"))
         };
         let [observer, reader, writer] = ["observe", "read", "write"].map(|right| create(right, "team-a"));
-        let (other, ended) = (create("administer", "team-ab"), Token::ended(node));
+        let other = create("administer", "team-ab");
+        let ended = Token::ended(node);
         Self { cluster, upstream, ended, observer, reader, writer, other }
     }
 
@@ -82,7 +83,8 @@ fn every_operation_of_s3_checks_its_right() {
     let shared = Shared::start(false);
     let node = shared.node();
     for bucket in ["velo", "bucket"] {
-        let (old, new) = (format!("/{bucket}/{NAME}/small"), format!("/{bucket}/team-a/new%3Av1/file"));
+        let old = format!("/{bucket}/{NAME}/small");
+        let new = format!("/{bucket}/team-a/new%3Av1/file");
         let check = |request: String, is_write: bool, headers: &[(&str, &str)], body: &str| {
             shared.check(&request, is_write, |token| s3(node, token, &request, headers, body))
         };
@@ -141,7 +143,8 @@ fn every_route_for_the_names_of_the_hub_checks_its_right() {
     // Only large files are offered by Xet.
     velo_tests::content::random_file(&shared.cluster.path("model/weights"), 1, 8 << 20);
     shared.node().ok(&["put", text(&shared.cluster.path("model")), "--name", NAME]);
-    let (port, api) = (shared.node().hub(), format!("/api/models/velo.{NAME}"));
+    let port = shared.node().hub();
+    let api = format!("/api/models/velo.{NAME}");
     let requests = [
         format!("GET {api}"),
         format!("GET {api}/revision/main"),
@@ -190,7 +193,8 @@ fn every_route_of_git_checks_its_right() {
         return skip("tokens for Git: git is missing");
     }
     let shared = Shared::start(false);
-    let (node, origin) = (shared.node(), shared.cluster.path("origin.git"));
+    let node = shared.node();
+    let origin = shared.cluster.path("origin.git");
     Author::new(&origin, 1).write("main", 2);
     node.ok(&["repo", "add", text(&origin), "--name", "team-a/code"]);
     let object = format!("info/lfs/objects/{:064}", 1);
@@ -238,7 +242,8 @@ fn every_route_of_git_checks_its_right() {
 #[test]
 fn upstream_decides_on_the_mirrors_and_sees_no_token() {
     let shared = Shared::start(false);
-    let (node, registry) = (shared.node(), shared.upstream.url.trim_start_matches("http://"));
+    let node = shared.node();
+    let registry = shared.upstream.url.trim_start_matches("http://");
     let requests = [
         (node.hub(), "/api/models/team-a/model".to_owned()),
         (node.hub(), "/team-a/model/resolve/main/file".to_owned()),

@@ -17,7 +17,8 @@ fn the_guide_sets_up_two_teams() {
     let [certificate, tokens, laptop, job, rotate, revoke] =
         Vec::from_iter(blocks).try_into().expect("six blocks");
     let mut cluster = Cluster::start(1);
-    let (model, dir) = (write_model(&cluster, "llama-3", 1), cluster.scratch.path().to_owned());
+    let model = write_model(&cluster, "llama-3", 1);
+    let dir = cluster.scratch.path().to_owned();
     std::os::unix::fs::symlink(velo_executable(), dir.join("velo")).expect("a link");
     let run = |script: &str, node: Option<&Node>| {
         let mut shell = Command::new("bash");

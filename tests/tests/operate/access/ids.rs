@@ -42,12 +42,14 @@ fn assert_unusable(node: &Node, token: &Token, id: &str) {
 #[test]
 fn a_token_uses_only_the_ids_of_its_names_and_uploads() {
     let cluster = Cluster::start(2);
-    let (id, node) = (put_model(&cluster), &cluster.nodes[0]);
+    let id = put_model(&cluster);
+    let node = &cluster.nodes[0];
     let table = local::read(&mut node.socket(), id.parse::<ObjectId>().expect("an id").blob);
     let tree = Tree::parse(table.clone()).expect("a table");
     let [small, large] = [&b"small"[..], b"weights"].map(|path| tree.find(path).expect("an entry").blob);
     let pack = tree.packs().next().expect("a pack").blob;
-    let (owner, thief) = (Token::create(node, "a --read team-a"), Token::create(node, "b --write team-b"));
+    let owner = Token::create(node, "a --read team-a");
+    let thief = Token::create(node, "b --write team-b");
     cluster.wait_for_names("");
     for node in &cluster.nodes {
         assert_eq!(owner.api(node, &format!("GET /v1/blobs/{large}"), "").0, 200);
@@ -92,7 +94,8 @@ fn a_token_uses_only_the_ids_of_its_names_and_uploads() {
 #[test]
 fn no_token_with_a_scope_writes_internal_names_or_widens_itself() {
     let cluster = Cluster::start(1);
-    let (id, node) = (put_model(&cluster), &cluster.nodes[0]);
+    let id = put_model(&cluster);
+    let node = &cluster.nodes[0];
     let writer = Token::create(node, "writer --write *,deltas,profiles,repositories");
     // Nodes take deltas and their bases only from these names.
     for name in

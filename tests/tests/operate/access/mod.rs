@@ -139,7 +139,9 @@ impl Upstream {
 
     /// Returns the settings of a node on which all ports are open, and lead to this server.
     fn settings(&self, anonymous: bool) -> Settings {
-        let (url, metrics, listen) = (&self.url, self.metrics, "listen = \"127.0.0.1:0\"");
+        let url = &self.url;
+        let metrics = self.metrics;
+        let listen = "listen = \"127.0.0.1:0\"";
         let extra = format!(
             "metrics = \"{metrics}\"\nanonymous = {anonymous}\n\
              [origin]\nendpoint = \"{url}\"\nregion = \"us-east-1\"\n\

@@ -12,7 +12,8 @@ fn an_observing_link_shows_the_page_and_neither_changes_nor_reads() {
         return skip(&format!("an observing link: {missing} is missing"));
     }
     let cluster = Cluster::start(2);
-    let (id, node) = (put_model(&cluster), &cluster.nodes[0]);
+    let id = put_model(&cluster);
+    let node = &cluster.nodes[0];
     node.ok(&["put", text(&write_model(&cluster, "other", 2)), "--name", "team-b/model"]);
     let link = node.json(&["dashboard", "--observe"])["url"].as_str().expect("an address").to_owned();
     let (page, bearer) = link.split_once("#token=").expect("a token");

@@ -179,12 +179,14 @@ fn the_policy_of_another_team_does_not_count_for_a_removed_name() {
 #[test]
 fn names_with_equal_content_are_all_listed_and_count_once() {
     let cluster = Cluster::start(1);
-    let (node, file) = (&cluster.nodes[0], cluster.path("model"));
+    let node = &cluster.nodes[0];
+    let file = cluster.path("model");
     random_file(&file, 1, 1 << 20);
     for name in ["team/a", "team/b"] {
         node.ok(&["put", text(&file), "--name", name]);
     }
-    let (quota, local) = (node.json(&["du", "--cluster", "team"]), node.json(&["du", "team"]));
+    let quota = node.json(&["du", "--cluster", "team"]);
+    let local = node.json(&["du", "team"]);
     for list in [&quota["items"], &local["items"], &local["names"]] {
         let names = list.as_array().expect("a list").iter().filter_map(|item| item["name"].as_str());
         assert_eq!(Vec::from_iter(names), ["team/a", "team/b"], "{list}");

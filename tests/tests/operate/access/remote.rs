@@ -36,7 +36,8 @@ fn a_job_publishes_a_model_over_tls_and_sends_only_what_changed() {
     assert_eq!(fs::metadata(&stored).expect("stored").permissions().mode() & 0o777, 0o600);
     laptop.fails(&["--server", &servers[1], "status"], 2, "there is no token for");
 
-    let (model, copy) = (cluster.path("model"), cluster.path("copy"));
+    let model = cluster.path("model");
+    let copy = cluster.path("copy");
     many_files(&model.join("small"), 1, 300, 3000);
     (1..=3).for_each(|shard| random_file(&model.join(format!("shard-{shard}")), shard, 5 << 20));
     fs::write(model.join("empty"), "").expect("written");
@@ -99,7 +100,9 @@ fn a_job_publishes_a_model_over_tls_and_sends_only_what_changed() {
 #[test]
 fn a_put_skips_only_what_its_token_may_read() {
     let cluster = Cluster::start(1);
-    let (id, node, model) = (put_model(&cluster), &cluster.nodes[0], cluster.path("model"));
+    let id = put_model(&cluster);
+    let node = &cluster.nodes[0];
+    let model = cluster.path("model");
     for (rights, name, files) in
         [("--write team-c --read team-a", "team-c/copy", 0), ("--write team-b", "team-b/copy", 2)]
     {
@@ -148,15 +151,18 @@ enum Fault {
 /// Starts a proxy with a fault after each `FAULT_BYTES` of a connection. Returns its address and its count of bytes.
 fn faulty_proxy(server: SocketAddr, fault: Fault) -> (SocketAddr, Arc<AtomicU64>) {
     const FAULT_BYTES: usize = 3 << 20;
-    let (listener, total) = (TcpListener::bind("127.0.0.1:0").expect("a port"), Arc::<AtomicU64>::default());
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let total = Arc::<AtomicU64>::default();
     let result = (listener.local_addr().expect("an address"), Arc::clone(&total));
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let ends = Arc::new([client, TcpStream::connect(server).expect("a connection")]);
             for from in 0..2 {
-                let (ends, total) = (Arc::clone(&ends), Arc::clone(&total));
+                let ends = Arc::clone(&ends);
+                let total = Arc::clone(&total);
                 std::thread::spawn(move || {
-                    let (mut buffer, mut passed) = (vec![0; 1 << 16], 0);
+                    let mut buffer = vec![0; 1 << 16];
+                    let mut passed = 0;
                     while let Ok(count @ 1..) = (&ends[from]).read(&mut buffer) {
                         passed += count;
                         if passed >= FAULT_BYTES {
@@ -181,9 +187,10 @@ fn faulty_proxy(server: SocketAddr, fault: Fault) -> (SocketAddr, Arc<AtomicU64>
 fn transfers_resume_after_lost_connections_and_notice_damage() {
     const BYTES: u64 = 14 << 20;
     let cluster = Cluster::start(1);
-    let (node, [file, other, copy]) =
-        (&cluster.nodes[0], ["file", "other", "copy"].map(|name| cluster.path(name)));
-    let (server, token) = (node.http().expect("an address"), Token::create(node, "ci --write team-a"));
+    let node = &cluster.nodes[0];
+    let [file, other, copy] = ["file", "other", "copy"].map(|name| cluster.path(name));
+    let server = node.http().expect("an address");
+    let token = Token::create(node, "ci --write team-a");
     random_file(&file, 1, BYTES);
     random_file(&other, 2, BYTES);
     let (proxy, total) = faulty_proxy(server, Fault::Cut);

@@ -22,7 +22,8 @@ impl Containerd {
             skip("containerd needs root");
             return None;
         }
-        let (program, ctr) = (debian_program("containerd")?, debian_program("ctr")?);
+        let program = debian_program("containerd")?;
+        let ctr = debian_program("ctr")?;
         let dir = node.dir.join("containerd");
         node.ok(&["oci", "setup", "containerd", "--write", "--path", text(&dir.join("hosts"))]);
         let service = Service::start(|port| {

@@ -18,7 +18,9 @@ use super::clients::fails_with;
 fn get_merges_layers_and_writes_nothing_outside() {
     let Some(registry) = Registry::start() else { return };
     let cluster = Cluster::start_with(1, &registry.settings());
-    let (dest, outside, large) = (cluster.path("dest"), cluster.path("outside"), random_layer("x", 300_000));
+    let dest = cluster.path("dest");
+    let outside = cluster.path("outside");
+    let large = random_layer("x", 300_000);
     let get = |image: &str| {
         cluster.nodes[0].command(&["get", &format!("oci://{}/{image}", registry.address), text(&dest)])
     };
@@ -85,7 +87,8 @@ fn get_merges_layers_and_writes_nothing_outside() {
 fn get_writes_the_files_of_an_artifact() {
     let Some(registry) = Registry::start() else { return };
     let cluster = Cluster::start_with(1, &registry.settings());
-    let (weights, folder) = (random_layer("w", 1 << 20), archive(&[("docs/a", Regular, 0o644, b"a")]));
+    let weights = random_layer("w", 1 << 20);
+    let folder = archive(&[("docs/a", Regular, 0o644, b"a")]);
     let push = |weights_name: &str| {
         let title = "org.opencontainers.image.title";
         let layers = [
@@ -105,8 +108,9 @@ fn get_writes_the_files_of_an_artifact() {
         let config = registry.push_blob("model", "application/vnd.oci.empty.v1+json", b"{}");
         registry.push_manifest("model", "v1", json!({ "config": config, "layers": layers }));
     };
-    let (node, url, dest) =
-        (&cluster.nodes[0], format!("oci://{}/model:v1", registry.address), cluster.path("dest"));
+    let node = &cluster.nodes[0];
+    let url = format!("oci://{}/model:v1", registry.address);
+    let dest = cluster.path("dest");
     push("weights.bin");
     node.ok(&["get", &url, text(&dest), "--exclude", "*.bin"]);
     assert!(registry.link.sent_bytes.load(Relaxed) < weights.len() as u64);
@@ -121,7 +125,8 @@ fn get_writes_the_files_of_an_artifact() {
 fn warmed_and_replicated_images_are_pulled_without_the_registry() {
     let Some(mut registry) = Registry::start() else { return };
     let cluster = Cluster::start_with(2, &registry.settings());
-    let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let first = &cluster.nodes[0];
+    let second = &cluster.nodes[1];
     let [warm, kept] = ["warm", "kept"].map(|name| {
         registry.push_image(name, "v1", "amd64", &[&random_layer(name, 1 << 20)]);
         format!("oci://{}/{name}:v1", registry.address)

@@ -40,7 +40,8 @@ fn token_server(registry: &Registry) -> Value {
     let realm = format!("http://{}/token", listener.local_addr().expect("an address"));
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let (mut reader, mut request) = (BufReader::new(&stream), String::new());
+            let mut reader = BufReader::new(&stream);
+            let mut request = String::new();
             while reader.read_line(&mut request).is_ok_and(|length| length > 2) {}
             let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             let _ = reader.take(length.unwrap_or(0)).read_to_string(&mut request);
@@ -68,7 +69,8 @@ fn a_private_image_is_served_only_to_callers_whom_the_registry_admits() {
     registry.push_image("public", "v1", "amd64", &[&random_layer("open", 10)]);
     registry.restart(&token_server(&registry));
     let cluster = Cluster::start_with(2, &registry.settings());
-    let (node, image) = (&cluster.nodes[0], format!("{}/private:v1", registry.address));
+    let node = &cluster.nodes[0];
+    let image = format!("{}/private:v1", registry.address);
     let Some(containerd) = Containerd::start(node) else { return };
     run_all([containerd.pull(&image, &["--user", LOGIN])]);
     assert!(node.metric("velo_control_mirror_served_bytes_total") >= layer.len() as u64);

@@ -23,7 +23,8 @@ fn four_nodes_read_an_image_once_and_serve_it_without_the_registry() {
     let manifests = [("amd64", &amd), ("arm64", &arm)]
         .map(|(name, layer)| registry.push_image("team/app", name, name, &[&base, layer]));
     registry.push_manifest("team/app", "v1", json!({ "manifests": manifests }));
-    let (image, image_bytes) = (format!("{}/team/app:v1", registry.address), 3 * base.len() as u64);
+    let image = format!("{}/team/app:v1", registry.address);
+    let image_bytes = 3 * base.len() as u64;
     let mut cluster = Cluster::start_with(5, &registry.settings());
     let nodes = &cluster.nodes;
     let [Some(first), Some(second)] = [&nodes[0], &nodes[1]].map(Containerd::start) else { return };
@@ -101,7 +102,8 @@ fn pages_of_referrers_lead_back_to_the_mirror() {
     let Some(upstream) = velo_tests::services::nginx(dir.path(), dir.path(), directives) else { return };
     let extra = format!("[oci]\nlisten = '127.0.0.1:0'\nregistries = ['{}']\n", upstream.url());
     let cluster = Cluster::start_with(1, &velo_tests::Settings { extra, ..Default::default() });
-    let (mirror, ns) = (cluster.nodes[0].oci().expect("a mirror"), upstream.address);
+    let mirror = cluster.nodes[0].oci().expect("a mirror");
+    let ns = upstream.address;
     let path = format!("/v2/app/referrers/{}", Checksum::of(b""));
     let (_, head, body) = http("GET", &format!("http://{mirror}{path}?ns={ns}&artifactType=a%2Bb"), &[], b"");
     assert_eq!(String::from_utf8_lossy(&body), format!("{path}?artifactType=a%2Bb"));
@@ -123,10 +125,12 @@ fn a_damaged_layer_is_refused_by_name_until_it_is_repaired() {
         damaged[600] ^= 1;
         fs::write(registry.stored_file(layer), damaged).expect("written");
     }
-    let (node, expected) = (&cluster.nodes[0], format!("{} is damaged", Checksum::of(&small)));
+    let node = &cluster.nodes[0];
+    let expected = format!("{} is damaged", Checksum::of(&small));
     let (status, _, body) = get(&registry, node, &blob_path("app", &small), &[]);
     assert!(status == 502 && String::from_utf8_lossy(&body).contains(&expected), "{status}");
-    let (url, dest) = (format!("oci://{}/app:small", registry.address), cluster.path("dest"));
+    let url = format!("oci://{}/app:small", registry.address);
+    let dest = cluster.path("dest");
     assert_eq!(fails_with(&mut node.command(&["get", &url, text(&dest)]), &expected), Some(5));
 
     // Both nodes start to send while the registry holds back the rest, and neither completes its response.

@@ -20,12 +20,14 @@ fn setup<const N: usize>(
     results: [&str; N],
 ) -> [String; N] {
     let dir = tempfile::tempdir().expect("a directory");
-    let (node, root) = (Node::new(dir.path(), &Settings::default()), dir.path().join("etc"));
+    let node = Node::new(dir.path(), &Settings::default());
+    let root = dir.path().join("etc");
     for (name, content) in files {
         fs::create_dir_all(root.join(name).parent().expect("a parent")).expect("created");
         fs::write(root.join(name), content).expect("written");
     }
-    let (before, path) = (listing(&root), root.join(path));
+    let before = listing(&root);
+    let path = root.join(path);
     let run =
         |flag: &str| node.ok(&["oci", "setup", runtime, "--mirror", MIRROR, "--path", text(&path), flag]);
     let read = |name: &str| fs::read_to_string(root.join(name)).expect(name);
@@ -64,7 +66,8 @@ fn containerd_keeps_its_mirrors_defaults_and_certificates() {
 #[test]
 fn a_copy_of_private_defaults_is_private() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (node, root) = (Node::new(dir.path(), &Settings::default()), dir.path().join("etc"));
+    let node = Node::new(dir.path(), &Settings::default());
+    let root = dir.path().join("etc");
     let defaults = root.join("_default/hosts.toml");
     fs::create_dir_all(root.join("_default")).expect("created");
     fs::write(&defaults, "[header]\nauthorization = \"secret\"\n").expect("written");
@@ -87,7 +90,8 @@ fn crio_keeps_its_mirrors_and_blocked_registries() {
 #[test]
 fn podman_gets_no_settings_that_would_fail_its_pulls() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (node, root) = (Node::new(dir.path(), &Settings::default()), dir.path().join("etc"));
+    let node = Node::new(dir.path(), &Settings::default());
+    let root = dir.path().join("etc");
     let command = ["oci", "setup", "podman", "--path", text(&root), "--mirror"];
     for mirror in ["http://[::1]:7446", "http://velo"] {
         fails_with(node.command(&command).arg(mirror), "cannot use");
@@ -103,7 +107,8 @@ fn skopeo_uses_the_mirror_also_for_a_namespace_with_its_own_entry() {
     const LAYER_BYTES: usize = 100_000;
     let Some(registry) = Registry::start() else { return };
     let cluster = Cluster::start_with(1, &registry.settings());
-    let (node, home) = (&cluster.nodes[0], cluster.path("home"));
+    let node = &cluster.nodes[0];
+    let home = cluster.path("home");
     let root = home.join(".config/containers");
     fs::create_dir_all(&root).expect("created");
     let existing = format!("[[registry]]\nlocation = '{}/team'\ninsecure = true\n", registry.address);

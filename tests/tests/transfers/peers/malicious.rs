@@ -73,7 +73,8 @@ impl MaliciousProvider {
         peer.connect(victim);
         let outboard = half(&content);
         let lie = ForgedBlob { blob: outboard.id(), content, outboard: outboard.encode() };
-        let (id, stop) = (peer.id, Arc::new(AtomicBool::new(false)));
+        let id = peer.id;
+        let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || serve(&peer, lie, outboard.size_bytes(), &stopped));
         Self { id, stop, thread: Some(thread) }
@@ -104,7 +105,8 @@ fn serve(peer: &Peer, lie: ForgedBlob, size_bytes: u64, stopped: &AtomicBool) {
             Ok(SessionEvent::Message { node, message: PeerMessage::Interest { blobs } }) => {
                 let count = Pieces::new(size_bytes).count();
                 for requested in blobs {
-                    let (have, holes) = (PieceSet::full(count), PieceSet::new(count));
+                    let have = PieceSet::full(count);
+                    let holes = PieceSet::new(count);
                     let response = match requested == blob {
                         true => PeerMessage::Have { blob, size_bytes: Some(size_bytes), have, holes },
                         false => PeerMessage::HaveNot { blob: requested },

@@ -93,7 +93,8 @@ fn memory_of_a_serving_velod_stays_under_its_bound() {
     {
         let name = format!("{over:?}, {}", if trusted { "plain" } else { "sealed" });
         let peak = peak_memory_while_serving(over, trusted, bytes, bound_mib);
-        let (peak_mib, size_mib) = (peak as f64 / (1 << 20) as f64, bytes >> 20);
+        let peak_mib = peak as f64 / (1 << 20) as f64;
+        let size_mib = bytes >> 20;
         println!(
             "{name}: {CLIENTS} clients read {size_mib} MiB each: at most {peak_mib:.1} MiB of {bound_mib} MiB"
         );
@@ -105,7 +106,8 @@ fn memory_of_a_serving_velod_stays_under_its_bound() {
 #[test]
 fn a_provider_of_half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
     let cluster = Cluster::start(2);
-    let (honest, victim) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let honest = &cluster.nodes[0];
+    let victim = &cluster.nodes[1];
     // In the first round only the liar has the blob, so its outboard is used. In the second, both peers have
     // it.
     for (seed, together) in [(41, false), (42, true)] {

@@ -114,7 +114,8 @@ impl Peer {
     pub fn open_packets(&self, node: NodeId, serve: Arc<dyn Serve>) -> PacketFabric<Udp> {
         let port =
             Udp::bind("127.0.0.1:0".parse().expect("an address"), &UdpOptions::default()).expect("a port");
-        let (keying, own) = (self.keying.as_ref().expect("a session"), 0x100);
+        let keying = self.keying.as_ref().expect("a session");
+        let own = 0x100;
         let protection = if keying.trusted { PathProtection::Trusted } else { PathProtection::Aes128Gcm };
         let udp = OfferedPackets {
             kind: PacketKind::Udp,
@@ -150,7 +151,8 @@ impl Peer {
         let mut fabric =
             PacketFabric::new(port, Box::new(InlineSource::new(serve)), options).expect("descriptors");
         fabric.add_path(path).expect("a good path");
-        let (started_at, mut completions) = (Instant::now(), Vec::new());
+        let started_at = Instant::now();
+        let mut completions = Vec::new();
         while !completions
             .iter()
             .any(|completion| matches!(completion, Completion::PathValidated { path: 1 }))

@@ -104,7 +104,8 @@ impl Reader {
                 self.post(path, index, ReadKind::Blob, pieces.range(index).start, len(index));
             }
         }
-        let (mut done, mut verified_bytes) = (0, 0);
+        let mut done = 0;
+        let mut verified_bytes = 0;
         while done < pieces.count() {
             for (path, index, buffer) in self.ended() {
                 let Some(buffer) = buffer else {

@@ -85,7 +85,8 @@ fn chosen_images_differ_and_keep_what_was_flushed() {
     let epochs = record();
     let choose = |seed| choose(&epochs, 11..=30, &[5, 21], 60, &mut StdRng::seed_from_u64(seed));
     let cuts = choose(1);
-    let (mut medium, mut seen) = (Medium::new(&epochs), HashSet::new());
+    let mut medium = Medium::new(&epochs);
+    let mut seen = HashSet::new();
     for cut in &cuts {
         let flushed = Write { offset_bytes: 0, bytes: &medium.before(cut.epoch).bytes()[..2 * BLOCK] };
         let found = sectors(&[flushed], &cut.landed);

@@ -24,7 +24,8 @@ pub fn push(work: &mut Work<'_>) {
     let started_at = now();
     let primary = if run.tests_primary() { &work.node } else { &peer };
     primary.ok(&["repo", "add", text(&origin), "--name", "pushed", "--ack", run.acknowledgement()]);
-    let (main, first) = (Subject::GitRef("refs/heads/main".to_owned()), git(&origin, &["rev-parse", "main"]));
+    let main = Subject::GitRef("refs/heads/main".to_owned());
+    let first = git(&origin, &["rev-parse", "main"]);
     if run.tests_primary() {
         work.promise(main, Some(&first), started_at);
     } else {

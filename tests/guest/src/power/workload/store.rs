@@ -119,7 +119,8 @@ fn get(work: &Work<'_>, id: &str) {
 
 /// The file of a blob or pack in the store, if it is there.
 fn stored(id: BlobId) -> Option<PathBuf> {
-    let (store, hex) = (data_dir().join("store"), id.to_hex());
+    let store = data_dir().join("store");
+    let hex = id.to_hex();
     let paths = [store.join("blobs").join(&hex[..2]).join(&hex), store.join("packs").join(&hex)];
     paths.into_iter().find(|path| path.exists())
 }
@@ -143,7 +144,8 @@ pub fn evict(work: &mut Work<'_>, random: &mut StdRng) {
     work.put(&content(Directory, random), Some("kept"));
     let shapes = [Directory, Large, Small, Large, Directory, Large, Large, Directory, Large, Medium, Large];
     let ids = shapes.map(|shape| put_on(&peer, &content(shape, random), None));
-    let (mut cached, mut evictions) = (Vec::<(String, Vec<BlobId>)>::new(), 0);
+    let mut cached = Vec::<(String, Vec<BlobId>)>::new();
+    let mut evictions = 0;
     let mut note_evictions = |cached: &mut Vec<(String, Vec<BlobId>)>, started_at: Position| {
         for (id, _) in cached.extract_if(.., |(_, parts)| parts.iter().any(|part| stored(*part).is_none())) {
             work.permit(Subject::Content(id), None, started_at);
@@ -189,7 +191,8 @@ pub fn scrub(work: &mut Work<'_>, random: &mut StdRng) {
         let started_at = now();
         let file = OpenOptions::new().read(true).write(true).open(stored(victim).expect("a file"));
         let file = file.expect("root can write to the file");
-        let (at, mut byte) = (random.random_range(0..file.metadata().expect("a size").len()), [0]);
+        let at = random.random_range(0..file.metadata().expect("a size").len());
+        let mut byte = [0];
         file.read_exact_at(&mut byte, at).expect("a byte");
         file.write_all_at(&[!byte[0]], at).and_then(|()| file.sync_all()).expect("the damage is on the disk");
         drop(file);

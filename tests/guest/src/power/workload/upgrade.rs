@@ -29,7 +29,8 @@ fn archives() -> Vec<PathBuf> {
 /// Starts the node, puts content and stops the node. Everything that the earlier release had stored must
 /// stay.
 pub fn upgrade(work: &mut Work<'_>, random: &mut StdRng) {
-    let (archives, old) = (archives(), scratch("release"));
+    let archives = archives();
+    let old = scratch("release");
     fs::create_dir(&old).expect("a directory");
     let archive = text(&archives[work.run.round % archives.len()]);
     // The link to the repository leads out of the data directory.
