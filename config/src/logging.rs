@@ -279,7 +279,8 @@ mod tests {
 
     #[test]
     fn the_next_line_reports_the_suppressed_count() {
-        let (limiter, now) = (RateLimiter::default(), Instant::now());
+        let limiter = RateLimiter::default();
+        let now = Instant::now();
         let written = (0..100).filter(|_| limiter.admit("here", now).is_some()).count();
         assert_eq!(written, MAX_LINES as usize);
         assert_eq!(limiter.admit("there", now), Some(0));
@@ -304,7 +305,8 @@ mod tests {
         start("velod", &Log { collector: url, ..Log::default() }).expect("valid collector URL");
         tracing::info!(bytes = 7, "something to be told");
         let (mut connection, _) = collector.accept().expect("exporter connects");
-        let (mut received, mut part) = (Vec::new(), [0; 4096]);
+        let mut received = Vec::new();
+        let mut part = [0; 4096];
         while !received.windows(20).any(|bytes| bytes == b"something to be told") {
             let count = connection.read(&mut part).expect("read request");
             assert!(count > 0, "log line not received: {}", String::from_utf8_lossy(&received));

@@ -28,7 +28,8 @@ unsafe fn lanes<V: Vector>(vector: V) -> impl Iterator<Item = u64> {
 /// Updates an Adler-32 (RFC 1950). The initial `state` is 1.
 #[inline(always)]
 pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
-    let (mut a, mut b) = (u64::from(state & 0xffff), u64::from(state >> 16));
+    let mut a = u64::from(state & 0xffff);
+    let mut b = u64::from(state >> 16);
     let aligned_len = bytes.len() / V::BYTES * V::BYTES;
     let (vectors, rest) = bytes.split_at(aligned_len);
     for block in vectors.chunks(ADLER_BLOCK) {
@@ -36,7 +37,9 @@ pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
         // its lane, plus the number of bytes after the lane.
         // SAFETY: every load is a full vector of `block`, and the caller guarantees the CPU features.
         unsafe {
-            let (mut sums, mut prefix_sums, mut weighted) = (V::zero(), V::zero(), V::zero());
+            let mut sums = V::zero();
+            let mut prefix_sums = V::zero();
+            let mut weighted = V::zero();
             for vector in block.chunks_exact(V::BYTES) {
                 let vector = V::load(vector.as_ptr());
                 prefix_sums = prefix_sums.add32(sums);
@@ -65,7 +68,8 @@ pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
 /// Updates a Fletcher-32 over little-endian 16-bit words. An odd last byte is zero-extended.
 #[inline(always)]
 pub(crate) unsafe fn fletcher32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
-    let (mut a, mut b) = (u64::from(state & 0xffff), u64::from(state >> 16));
+    let mut a = u64::from(state & 0xffff);
+    let mut b = u64::from(state >> 16);
     let words = V::BYTES / 2;
     let aligned_len = bytes.len() / V::BYTES * V::BYTES;
     let (vectors, rest) = bytes.split_at(aligned_len);
@@ -73,7 +77,10 @@ pub(crate) unsafe fn fletcher32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
         // SAFETY: every load is a whole vector of `block`; the caller guarantees the CPU features.
         unsafe {
             let zero = V::zero();
-            let (mut even, mut even_second_sum, mut odd, mut odd_second_sum) = (zero, zero, zero, zero);
+            let mut even = zero;
+            let mut even_second_sum = zero;
+            let mut odd = zero;
+            let mut odd_second_sum = zero;
             for vector in block.chunks_exact(V::BYTES) {
                 let vector = V::load(vector.as_ptr());
                 even = even.add32(vector.even16());

@@ -127,7 +127,9 @@ pub(crate) unsafe fn xor_in_place<V: Vector>(dst: &mut [u8], b: &[u8]) {
 pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
     let head_len = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
     let (aligned_len, rest) = split_at_full_lines(dst.len() - head_len);
-    let (pd, pa, pb) = (dst.as_mut_ptr(), a.as_ptr(), b.as_ptr());
+    let pd = dst.as_mut_ptr();
+    let pa = a.as_ptr();
+    let pb = b.as_ptr();
     // SAFETY: three slices of equal length (checked by the public function); `pd + head_len` is aligned to a
     // line, which is a multiple of every vector.
     unsafe {
@@ -147,7 +149,8 @@ pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
 /// Copies with vector instructions. See [`crate::Kernels::copy`] for the reason.
 #[inline(always)]
 pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
-    let (to, from) = (dst.as_mut_ptr(), src.as_ptr());
+    let to = dst.as_mut_ptr();
+    let from = src.as_ptr();
     let mut at = 0;
     // SAFETY: two slices of equal length (checked by the public function); all accesses are below it, by the
     // condition of the loop.
@@ -172,7 +175,8 @@ pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
 pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
     let head_len = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
     let (aligned_len, _) = split_at_full_lines(dst.len() - head_len);
-    let (to, from) = (dst.as_mut_ptr(), src.as_ptr());
+    let to = dst.as_mut_ptr();
+    let from = src.as_ptr();
     let mut at = head_len;
     // SAFETY: two slices of equal length (checked by the public function); `to + head_len` is aligned to a
     // line, which is a multiple of every vector.
@@ -272,7 +276,9 @@ pub(crate) unsafe fn differing_pages<V: Vector>(a: &[u8], b: &[u8], words: &mut 
 /// Slices of equal length. See also [`Vector`].
 #[inline(always)]
 unsafe fn page_differs<V: Vector>(a: &[u8], b: &[u8]) -> bool {
-    let (pa, pb, len) = (a.as_ptr(), b.as_ptr(), a.len());
+    let pa = a.as_ptr();
+    let pb = b.as_ptr();
+    let len = a.len();
     let mut at = 0;
     // SAFETY: all accesses are below `len`, by the condition of the loop.
     unsafe {

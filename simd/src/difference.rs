@@ -96,7 +96,8 @@ impl DifferenceEncoder {
 
     fn encode_values<const W: usize>(&mut self, base: &[u8], new: &[u8], to: &mut Vec<u8>) {
         let is_sparse = self.find_changes::<W>(base, new);
-        let (base, new) = (base.as_chunks::<W>().0, new.as_chunks::<W>().0);
+        let base = base.as_chunks::<W>().0;
+        let new = new.as_chunks::<W>().0;
         let changed = || self.positions.iter().map(|at| (&base[*at as usize], &new[*at as usize]));
         let (count, shift) = if is_sparse {
             (self.positions.len(), unchanged_low_bits(changed()))
@@ -137,7 +138,8 @@ impl DifferenceEncoder {
     fn find_changes<const W: usize>(&mut self, base: &[u8], new: &[u8]) -> bool {
         let max_changes = new.len() / W / SPARSE_RATIO;
         self.positions.clear();
-        let ((base_lines, _), (new_lines, rest)) = (base.as_chunks(), new.as_chunks::<LINE_BYTES>());
+        let (base_lines, _) = base.as_chunks();
+        let (new_lines, rest) = new.as_chunks::<LINE_BYTES>();
         assert_eq!(base.len(), new.len(), "arrays to compare must have one length");
         let rest_start = new.len() - rest.len();
         self.lines.resize(line_words(rest_start), 0);
@@ -206,7 +208,8 @@ fn store<const W: usize>(to: &mut [u8; W], value: u32) {
 /// Adds the bits below the sign, and flips the sign if that of `step` is set.
 #[inline(always)]
 fn add_step<const W: usize>(value: &mut [u8; W], step: u32) {
-    let (base, sign) = (load(value), 1 << (8 * W - 1));
+    let base = load(value);
+    let sign = 1 << (8 * W - 1);
     store(value, (base.wrapping_add(step) & (sign - 1)) | ((base ^ step) & sign));
 }
 
@@ -360,7 +363,8 @@ fn decode_steps<const W: usize>(
     let value_tokens = read_tokens(&mut code, count)?;
     let mut bits = BitReader { bytes: code, position: 0 };
     let steps = if is_sparse {
-        let (mut steps, mut next) = (Vec::with_capacity(count), 0);
+        let mut steps = Vec::with_capacity(count);
+        let mut next = 0;
         for (gap, value) in gap_tokens.into_iter().zip(value_tokens) {
             let position = bits.read_number(gap).saturating_add(next);
             if position as usize >= len / W {

@@ -91,7 +91,9 @@ mod tests {
         let bytes: Vec<u8> =
             (0..200_000u64).map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u8).collect();
         let cut = |parts: usize| {
-            let (mut gear, mut cuts, mut base) = (Gear::new(), Vec::new(), 0);
+            let mut gear = Gear::new();
+            let mut cuts = Vec::new();
+            let mut base = 0;
             for part in bytes.chunks(parts) {
                 let mut from = 0;
                 while let Some(len) = gear.find(&part[from..], Gear::mask(10)) {

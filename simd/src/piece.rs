@@ -79,7 +79,8 @@ impl PieceCoder {
             (Codec::Lz4, self.encode_lz4(sample).map(ratio)),
             (Codec::Zstd, if effort == Effort::Dense { self.encode_zstd(sample).map(ratio) } else { None }),
         ];
-        let (mut best, mut best_ratio) = (None, 1.0);
+        let mut best = None;
+        let mut best_ratio = 1.0;
         for (codec, ratio) in fastest_first {
             if let Some(ratio) = ratio.filter(|ratio| *ratio < best_ratio * REQUIRED_RATIO) {
                 (best, best_ratio) = (Some(codec), ratio);

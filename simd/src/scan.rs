@@ -5,7 +5,8 @@ use crate::vector::Vector;
 /// Returns the number of leading zero bytes.
 #[inline(always)]
 pub(crate) unsafe fn leading_zeros<V: Vector>(bytes: &[u8]) -> usize {
-    let (start, len) = (bytes.as_ptr(), bytes.len());
+    let start = bytes.as_ptr();
+    let len = bytes.len();
     let mut at = 0;
     // SAFETY: every load is within `bytes`, by the conditions of the loops; the caller guarantees the CPU
     // features.
@@ -34,7 +35,8 @@ pub(crate) unsafe fn leading_zeros<V: Vector>(bytes: &[u8]) -> usize {
 #[inline(always)]
 pub(crate) unsafe fn first_difference<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     let len = a.len();
-    let (pa, pb) = (a.as_ptr(), b.as_ptr());
+    let pa = a.as_ptr();
+    let pb = b.as_ptr();
     let mut at = 0;
     // SAFETY: every load is within both slices, which have equal length (checked by the public function).
     unsafe {
@@ -52,7 +54,8 @@ pub(crate) unsafe fn first_difference<V: Vector>(a: &[u8], b: &[u8]) -> usize {
 /// Returns the index after the last difference of two slices of equal length, or 0 if they are equal.
 #[inline(always)]
 pub(crate) unsafe fn end_of_differences<V: Vector>(a: &[u8], b: &[u8]) -> usize {
-    let (pa, pb) = (a.as_ptr(), b.as_ptr());
+    let pa = a.as_ptr();
+    let pb = b.as_ptr();
     let mut end = a.len();
     // SAFETY: every load is within both slices, which have equal length (checked by the public function).
     unsafe {
@@ -71,9 +74,11 @@ pub(crate) unsafe fn end_of_differences<V: Vector>(a: &[u8], b: &[u8]) -> usize 
 /// See [`crate::Kernels::find_zero_run`].
 #[inline(always)]
 pub(crate) unsafe fn find_zero_run<V: Vector>(bytes: &[u8], run: usize) -> usize {
-    let (start, len) = (bytes.as_ptr(), bytes.len());
+    let start = bytes.as_ptr();
+    let len = bytes.len();
     // `zeros` is the length of the run of zeros that ends at `at`.
-    let (mut at, mut zeros) = (0, 0);
+    let mut at = 0;
+    let mut zeros = 0;
     // SAFETY: every load is within `bytes`, by the condition of the loop.
     unsafe {
         while at + V::BYTES <= len {
@@ -109,7 +114,8 @@ pub(crate) unsafe fn find_zero_run<V: Vector>(bytes: &[u8], run: usize) -> usize
 /// Finds the first run of `run` clear bits, in O(log `run`) steps.
 #[inline(always)]
 fn run_of_zeros(nonzero_mask: u64, run: usize) -> Option<usize> {
-    let (mut run_starts, mut run_len) = (!nonzero_mask, 1);
+    let mut run_starts = !nonzero_mask;
+    let mut run_len = 1;
     while run_len < run {
         let offset = run_len.min(run - run_len);
         run_starts &= run_starts >> offset;
@@ -121,8 +127,10 @@ fn run_of_zeros(nonzero_mask: u64, run: usize) -> Option<usize> {
 /// Counts the positions at which two slices of equal length match.
 #[inline(always)]
 pub(crate) unsafe fn equal_bytes<V: Vector>(a: &[u8], b: &[u8]) -> usize {
-    let (pa, pb) = (a.as_ptr(), b.as_ptr());
-    let (mut at, mut differ) = (0, 0);
+    let pa = a.as_ptr();
+    let pb = b.as_ptr();
+    let mut at = 0;
+    let mut differ = 0;
     // SAFETY: every load is within both slices, which have equal length (checked by the public function).
     unsafe {
         while at + V::BYTES <= a.len() {

@@ -38,7 +38,9 @@ fn malformed(reason: &str) -> AuthorityError {
 fn derive_key(header: &[u8], passphrase: &str) -> Result<LessSafeKey, AuthorityError> {
     let parameter =
         |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().expect("4 bytes"));
-    let (memory, passes, lanes) = (parameter(8), parameter(12), parameter(16));
+    let memory = parameter(8);
+    let passes = parameter(12);
+    let lanes = parameter(16);
     if memory > MAX_MEMORY_KIB || passes > 64 || lanes > 16 {
         return Err(malformed("the Argon2 parameters exceed the supported limits"));
     }

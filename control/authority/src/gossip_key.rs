@@ -50,7 +50,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         super::super::init(dir.path(), "lab").expect("a cluster");
         let open = || Authority::open(dir.path()).expect("the authority");
-        let (one, other, revoked_node) = (open(), open(), NodeId::from_bytes([7; 32]));
+        let one = open();
+        let other = open();
+        let revoked_node = NodeId::from_bytes([7; 32]);
         assert!(one.gossip_key(5, &[], 0) == other.gossip_key(5, &[], 0));
         let keys =
             [one.gossip_key(5, &[], 0), one.gossip_key(6, &[], 0), one.gossip_key(5, &[revoked_node], 0)];

@@ -58,7 +58,8 @@ impl Identity {
     /// together.
     pub fn load(data_dir: &Path) -> Result<Self, AuthorityError> {
         let files = Paths::new(data_dir.to_owned());
-        let (key_path, path) = (files.node_key(), files.node_certificate());
+        let key_path = files.node_key();
+        let path = files.node_certificate();
         let signer = Signer::from_pem(&crate::read(&key_path)?).map_err(|e| malformed(&key_path, e))?;
         let node_certificate = read_certificate(&path)?;
         let node = signer.public();

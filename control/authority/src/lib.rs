@@ -268,8 +268,8 @@ mod tests {
 
     #[test]
     fn restoring_a_backup_requires_its_passphrase() {
-        let (dir, other) =
-            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let other = tempfile::tempdir().expect("a directory");
         let created = init(dir.path(), "lab").expect("a cluster");
         let backup = export(dir.path(), "correct horse", vec![]).expect("a backup");
         assert!(!backup.windows(11).any(|w| w == b"PRIVATE KEY"), "encrypted");
@@ -287,8 +287,8 @@ mod tests {
 
     #[test]
     fn a_token_that_was_used_after_the_backup_stays_used() {
-        let (dir, other) =
-            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let other = tempfile::tempdir().expect("a directory");
         let created = init(dir.path(), "lab").expect("a cluster");
         let files = Paths::new(dir.path().to_owned());
         let tokens = Tokens::open(&files).expect("a missing file loads as empty");

@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn accepts_only_newer_lists_signed_by_the_authority() {
-        let (authority, other) = (signer(), signer());
+        let authority = signer();
+        let other = signer();
         let (_dir, files) = files();
         let mut revocations =
             Revocations::load(&files, [1; 32], authority.public()).expect("a missing file loads as empty");

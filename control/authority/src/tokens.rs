@@ -124,7 +124,8 @@ impl Tokens {
                 "the token {reason}: make another with `velo cluster token`"
             )))
         };
-        let (hash, node) = (hash(secret), node.to_hex());
+        let hash = hash(secret);
+        let node = node.to_hex();
         let mut stored = self.tokens.lock();
         let mut updated = stored.clone();
         // Comparing hashes keeps the timing from revealing a secret.
@@ -194,7 +195,8 @@ impl Tokens {
 
     /// Returns the shares that a holder may not have received.
     pub fn unconfirmed(&self, holder: NodeId, now_ms: u64) -> Vec<TokenShare> {
-        let (holder, tokens) = (holder.to_hex(), self.tokens.lock());
+        let holder = holder.to_hex();
+        let tokens = self.tokens.lock();
         let share = |token: &StoredToken| {
             let given = token.given.iter().find(|share| share.holder == holder && !share.is_confirmed)?;
             Some(TokenShare { hash: token.hash.clone(), uses: given.uses, expires_ms: token.expires_ms })
@@ -207,8 +209,8 @@ impl Tokens {
     /// # Errors
     /// [`AuthorityError::Io`].
     pub fn confirm(&self, holder: NodeId, shares: &[TokenShare]) -> Result<(), AuthorityError> {
-        let (holder, hashes) =
-            (holder.to_hex(), shares.iter().map(|share| &share.hash).collect::<HashSet<_>>());
+        let holder = holder.to_hex();
+        let hashes = shares.iter().map(|share| &share.hash).collect::<HashSet<_>>();
         self.update(|tokens| {
             let given = tokens
                 .iter_mut()

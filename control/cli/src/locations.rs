@@ -21,7 +21,8 @@ pub fn list(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::
             .collect(),
         None => vec![id.blob],
     };
-    let (mut velod, mut locations) = (node.velod()?, Vec::new());
+    let mut velod = node.velod()?;
+    let mut locations = Vec::new();
     for batch in blobs.chunks(BATCH_SIZE) {
         locations.extend(velod.locations(batch.to_vec())?);
     }

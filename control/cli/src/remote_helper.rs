@@ -38,7 +38,8 @@ pub fn parse_name(url: &str) -> anyhow::Result<RepositoryName> {
 
 /// Reads one command line. The input after a `connect` command belongs to the server process.
 fn read_command() -> anyhow::Result<String> {
-    let (mut line, mut input) = (Vec::new(), std::io::stdin().lock());
+    let mut line = Vec::new();
+    let mut input = std::io::stdin().lock();
     let mut byte = [0];
     while input.read(&mut byte)? == 1 && byte != [b'\n'] {
         line.push(byte[0]);

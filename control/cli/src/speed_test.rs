@@ -163,7 +163,8 @@ impl SpeedTest {
         let file_bytes = size_bytes / u64::from(files);
         let blobs = self.generate_blobs(files, file_bytes)?;
         ensure!(blobs.len() == files as usize, "the other node did not create the test data");
-        let (peer_before, before) = (self.peer_usage(), Usage::from_status(self.velod.status()?));
+        let peer_before = self.peer_usage();
+        let before = Usage::from_status(self.velod.status()?);
         let elapsed = self.receive(&blobs, file_bytes)?;
         let workload = Workload { bytes: size_bytes, files, seconds: elapsed.as_secs_f64() };
         let receiver = Ceiling::new(&before, &Usage::from_status(self.velod.status()?), workload);

@@ -67,7 +67,8 @@ impl Commands {
 /// Returns whether a deletion and a creation conflict. Git cannot delete `a` and create `a/b` in one
 /// transaction.
 fn has_path_conflict(desired: &DesiredRefs<'_>, stored: &StoredRefs) -> bool {
-    let (mut created, mut deleted) = (BTreeSet::new(), Vec::new());
+    let mut created = BTreeSet::new();
+    let mut deleted = Vec::new();
     for (name, target) in &desired.refs {
         match (target, stored.refs.contains_key(name)) {
             (Some(_), false) => _ = created.insert(decode_name(name)),
@@ -92,11 +93,13 @@ impl Git {
         let names: Vec<&str> = desired.refs.keys().map(String::as_str).collect();
         let stored = self.read_stored_refs(Some(&names))?;
         let mut applied = Applied::default();
-        let (mut conflicts, mut deletions, mut updates) =
-            (Commands::default(), Commands::default(), Commands::default());
+        let mut conflicts = Commands::default();
+        let mut deletions = Commands::default();
+        let mut updates = Commands::default();
         let final_value =
             |name: &String| desired.refs.get(name).map_or_else(|| stored.refs.get(name).copied(), |to| *to);
-        let (mut links, mut unlinked) = (Vec::new(), BTreeSet::new());
+        let mut links = Vec::new();
+        let mut unlinked = BTreeSet::new();
         for (entry, target) in &desired.refs {
             let Some((name, to)) = parse_symbolic_entry(entry) else { continue };
             let is_linked = stored.symbolic.get(&name) == Some(&to);

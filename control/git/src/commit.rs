@@ -55,7 +55,8 @@ impl BlobReader {
     pub fn new(git: &Git) -> io::Result<Self> {
         let mut command = git.command(&["cat-file", "--batch"]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-        let (stdin, stdout) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
+        let stdin = child.stdin.take().expect("a pipe");
+        let stdout = child.stdout.take().expect("a pipe");
         Ok(Self { child, stdin, stdout: BufReader::with_capacity(64 << 10, stdout) })
     }
 
@@ -70,7 +71,8 @@ impl BlobReader {
         overflow: &mut impl Write,
     ) -> io::Result<Option<Vec<u8>>> {
         self.stdin.write_all(format!("{oid}\n").as_bytes())?;
-        let (mut header, mut content) = (String::new(), Vec::new());
+        let mut header = String::new();
+        let mut content = Vec::new();
         self.stdout.read_line(&mut header)?;
         let size_bytes =
             header.trim_end().split_once(" blob ").and_then(|(_, size)| size.parse::<u64>().ok());
@@ -135,7 +137,8 @@ impl<'a> CommitFiles<'a> {
 
     /// A file that only looks like a pointer stays as it is, so the attribute `filter` decides.
     fn read_pointers(&self, files: &mut [CommitFile]) -> io::Result<()> {
-        let (scratch, mut paths) = (tempfile::tempdir()?, tempfile::tempfile()?);
+        let scratch = tempfile::tempdir()?;
+        let mut paths = tempfile::tempfile()?;
         paths.write_all(
             &files.iter().flat_map(|file| file.path.iter().copied().chain([0])).collect::<Vec<u8>>(),
         )?;

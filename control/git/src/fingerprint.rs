@@ -41,7 +41,8 @@ impl Fingerprint {
             return None;
         }
         stamps.extend(PATHS.map(|path| entry(repository.join(path))));
-        let (mut pending, mut ref_files) = (vec![repository.join("lfs"), repository.join("refs")], 0);
+        let mut pending = vec![repository.join("lfs"), repository.join("refs")];
+        let mut ref_files = 0;
         while let Some(dir) = pending.pop() {
             stamps.push(entry(dir.clone()));
             for child in fs::read_dir(dir).into_iter().flatten().flatten() {

@@ -160,7 +160,9 @@ impl Git {
             io::ErrorKind::NotFound if self.dir.is_dir() => GitError::NotInstalled,
             _ => io()(error),
         })?;
-        let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         let (captured, message) = std::thread::scope(|scope| {
             scope.spawn(move || {
                 // If Git stops reading, its exit status reports the reason.
@@ -292,7 +294,8 @@ fn repack_command(version: &str) -> &'static [&'static str] {
 
 /// Returns the last lines of a stream, using bounded memory.
 pub(crate) fn stderr_tail(mut from: impl Read) -> String {
-    let (mut tail, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut tail = Vec::new();
+    let mut buffer = [0; 4096];
     while let Ok(read @ 1..) = from.read(&mut buffer) {
         tail.extend_from_slice(&buffer[..read]);
         let excess = tail.len().saturating_sub(MAX_STDERR_BYTES);

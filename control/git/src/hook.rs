@@ -260,7 +260,8 @@ impl<'a> Installer<'a> {
     /// Returns whether it did.
     fn remove_legacy_hook(&self, applies: impl Fn(&str) -> bool) -> Result<bool, GitError> {
         let dir = self.owner_hooks_dir();
-        let (hook, backup) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{BACKUP_SUFFIX}")));
+        let hook = dir.join(OLD_HOOK);
+        let backup = dir.join(format!("{OLD_HOOK}{BACKUP_SUFFIX}"));
         let text =
             fs::read(&hook).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
         if !text.contains(OLD_MARK) || !applies(&text) {
@@ -297,7 +298,8 @@ pub(crate) fn write(
 /// [`GitError`].
 pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result<bool, GitError> {
     let installer = Installer::new(git)?;
-    let (dir, hooks) = (&installer.dir, installer.dir.join(HOOKS));
+    let dir = &installer.dir;
+    let hooks = installer.dir.join(HOOKS);
     let local_watcher = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
     let mut registered = watchers(dir)?;
     registered.retain(|other| {

@@ -132,7 +132,8 @@ impl PackIndex {
     fn location(&self, position: u32) -> io::Result<ObjectLocation> {
         const LARGE_OFFSET: u32 = 1 << 31;
         let entry = self.offsets + u64::from(position) * 8;
-        let (pack, offset) = (self.read_u32(entry)?, self.read_u32(entry + 4)?);
+        let pack = self.read_u32(entry)?;
+        let offset = self.read_u32(entry + 4)?;
         let offset_bytes = match self.large_offsets {
             Some(large_offsets_start) if offset & LARGE_OFFSET != 0 => {
                 let mut bytes = [0; 8];

@@ -46,7 +46,8 @@ pub(crate) fn parse_pointer(text: &[u8]) -> Option<LfsPointer> {
 fn split_batch_output(mut output: &[u8]) -> Vec<&[u8]> {
     let mut objects = Vec::new();
     while let Some(end) = output.iter().position(|byte| *byte == b'\n') {
-        let (header, rest) = (String::from_utf8_lossy(&output[..end]), &output[end + 1..]);
+        let header = String::from_utf8_lossy(&output[..end]);
+        let rest = &output[end + 1..];
         let size = header.rsplit(' ').next().and_then(|size| size.parse::<usize>().ok());
         // A missing object has no content.
         let Some(size) = size.filter(|size| *size < rest.len()) else {
@@ -116,7 +117,8 @@ impl<'a> LfsStore<'a> {
             ["rev-list", "--objects", "--no-object-names", "--stdin", &filter, "--filter-provided-objects"];
         let listed = self.git.run(&command, Input::Bytes(&revision_input(wanted, &excluded)))?;
         let listed = String::from_utf8_lossy(&listed).into_owned();
-        let (mut oids, small_blobs) = (Vec::new(), listed.lines().collect::<Vec<_>>());
+        let mut oids = Vec::new();
+        let small_blobs = listed.lines().collect::<Vec<_>>();
         for batch in small_blobs.chunks(BATCH_SIZE) {
             let input = batch.join("\n") + "\n";
             let output = self.git.run(&["cat-file", "--batch"], Input::Bytes(input.as_bytes()))?;
@@ -246,8 +248,8 @@ mod tests {
 
     #[test]
     fn a_damaged_file_of_the_right_size_is_replaced() {
-        let (dir, mut content) =
-            (tempfile::tempdir().expect("a folder"), tempfile::tempfile().expect("a file"));
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut content = tempfile::tempfile().expect("a file");
         content.write_all(b"abc").expect("written");
         let oid = copy_hashed(&content, 0, 3, &mut io::sink()).expect("read");
         let git = Git::new(dir.path());

@@ -34,7 +34,8 @@ impl Location {
         let compare = || {
             let text = fs::read(repository.join(LOCATION)).ok()?;
             let mut fields = text.splitn(2, |byte| *byte == b' ');
-            let (inode, path) = (fields.next()?, Path::new(OsStr::from_bytes(fields.next()?)));
+            let inode = fields.next()?;
+            let path = Path::new(OsStr::from_bytes(fields.next()?));
             Some(if Some(fs::canonicalize(repository).ok()?) == fs::canonicalize(path).ok() {
                 Self::Unchanged
             } else if fs::metadata(repository).ok()?.ino().to_string().as_bytes() == inode {

@@ -159,7 +159,8 @@ fn remove_abandoned_locks(dir: &Path, min_age: Duration) -> usize {
 }
 
 fn remove_when_stale(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
-    let (start, mut wait) = (Instant::now(), Some(wait));
+    let start = Instant::now();
+    let mut wait = Some(wait);
     loop {
         let oldest_process = oldest_git_start(dir);
         locks.retain(|lock| match classify(lock, oldest_process, STALE_AGE) {

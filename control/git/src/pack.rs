@@ -171,7 +171,8 @@ impl<'a> ObjectStore<'a> {
         // List the packs after the loose objects, so that an object that is packed meanwhile is not missed.
         let dir = objects.join("pack");
         let mut opened_paths: BTreeSet<String> = files.iter().map(|file| file.path.clone()).collect();
-        let (mut previously_missing, mut is_stable) = (BTreeSet::new(), false);
+        let mut previously_missing = BTreeSet::new();
+        let mut is_stable = false;
         for _ in 0..MAX_ATTEMPTS {
             let (packs, missing) = open_packs(&dir)?;
             files.extend(packs.into_iter().filter(|file| opened_paths.insert(file.path.clone())));
@@ -200,7 +201,8 @@ impl<'a> ObjectStore<'a> {
 /// Opens all packs in a directory that have an index, whatever their names. Also returns the indexes without
 /// a pack.
 fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitError> {
-    let (mut packs, mut orphan_indexes) = (BTreeMap::new(), BTreeSet::new());
+    let mut packs = BTreeMap::new();
+    let mut orphan_indexes = BTreeSet::new();
     let entries = fs::read_dir(dir).map_err(io_error(dir))?;
     let indexes = entries.flatten().map(|entry| entry.path());
     for index in indexes.filter(|path| path.extension().is_some_and(|kind| kind == "idx")) {

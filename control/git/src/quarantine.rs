@@ -74,7 +74,8 @@ impl Quarantine {
     /// # Errors
     /// [`GitError::Io`].
     pub fn migrate(self) -> Result<KeepGuard, GitError> {
-        let (from, to) = (self.dir.path().join("pack"), self.objects.join("pack"));
+        let from = self.dir.path().join("pack");
+        let to = self.objects.join("pack");
         let mut guard = KeepGuard(Vec::new());
         let files = fs::read_dir(&from).map_err(io_error(&from))?;
         for pack in files
@@ -87,7 +88,8 @@ impl Quarantine {
             fs::write(&keep, KEEP_MARKER).map_err(io_error(&keep))?;
             guard.0.push(keep);
             for kind in PACK_FILES {
-                let (from, to) = (pack.with_extension(kind), to.join(stem).with_extension(kind));
+                let from = pack.with_extension(kind);
+                let to = to.join(stem).with_extension(kind);
                 if from.exists() {
                     fs::rename(&from, &to).map_err(io_error(&to))?;
                 }

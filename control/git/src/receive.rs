@@ -134,7 +134,8 @@ impl Push<'_> {
         let line = |update: &RefUpdate| {
             [update.line(&resolve_symbolic(self.repository, &update.name)).as_slice(), b"\n"].concat()
         };
-        let (process, changes): (u32, Vec<u8>) = (transaction.pid(), updates.iter().flat_map(line).collect());
+        let process: u32 = transaction.pid();
+        let changes: Vec<u8> = updates.iter().flat_map(line).collect();
         let refusal = if !self.run_owner_hook("prepared", &changes) {
             Some(Refusal::Some("error: the hook `reference-transaction` refuses the change".to_owned()))
         } else if let Err(reason) = self.observer.prepared(process, &changes) {

@@ -50,7 +50,9 @@ impl RefUpdate {
 
     /// Formats the update for `git update-ref --stdin`.
     pub(crate) fn command(&self) -> Vec<u8> {
-        let (old, new, name) = (self.old.as_bytes(), self.new.as_bytes(), self.name.as_slice());
+        let old = self.old.as_bytes();
+        let new = self.new.as_bytes();
+        let name = self.name.as_slice();
         match (self.creates(), self.deletes()) {
             (true, _) => [b"create ", name, b" ", new, b"\n"].concat(),
             (_, true) => [b"delete ", name, b" ", old, b"\n"].concat(),

@@ -76,7 +76,8 @@ fn symbolic_entry(name: &str, target: &str) -> Option<String> {
 /// Decodes a [`symbolic_entry`] into the symbolic ref and its target.
 pub(crate) fn parse_symbolic_entry(entry: &str) -> Option<(String, String)> {
     let (name, target) = entry.strip_prefix(SYMBOLIC)?.split_once(TARGET_SEPARATOR)?;
-    let (name, target) = (format!("refs/{name}"), format!("refs/{target}"));
+    let name = format!("refs/{name}");
+    let target = format!("refs/{target}");
     let is_ordinary = |name: &str| check_ref_name(name).is_ok() && !name.starts_with("refs/velo/");
     (!target.contains(TARGET_SEPARATOR) && name != target && is_ordinary(&name) && is_ordinary(&target))
         .then_some((name, target))
@@ -120,7 +121,9 @@ pub fn with_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange>
 pub fn encode_hook_input(lines: &[u8]) -> String {
     let line = |line: &[u8]| {
         let mut words = line.splitn(3, |byte| *byte == b' ');
-        let (old, new, name) = (words.next(), words.next(), words.next());
+        let old = words.next();
+        let new = words.next();
+        let name = words.next();
         let values = [old, new].map(|value| String::from_utf8_lossy(value.unwrap_or_default()).into_owned());
         match name {
             Some(name) => format!("{} {} {}\n", values[0], values[1], encode_name(name)),

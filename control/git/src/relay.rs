@@ -48,7 +48,8 @@ pub(crate) fn run(
         return Ok(Vec::new());
     }
     let mut child = Command::new(hook).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let (mut stdin, mut stdout) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
+    let mut stdin = child.stdin.take().expect("a pipe");
+    let mut stdout = child.stdout.take().expect("a pipe");
     pkt_line::write_list(&mut stdin, [version_line])?;
     let response = pkt_line::read_list(&mut stdout)?;
     let wants_options = response.iter().any(|line| pkt_line::has_capability(line, b"push-options"));

@@ -30,7 +30,8 @@ pub fn common_capabilities(advertisement: &[u8]) -> Option<Vec<u8>> {
             features.split(' ').filter(|feature| FETCH_FEATURES.contains(feature)).collect();
         Some(format!("fetch={}", features.join(" ")).trim_end_matches('=').to_owned())
     });
-    let (common, mut body): (Vec<_>, _) = (common.collect(), Vec::new());
+    let common: Vec<_> = common.collect();
+    let mut body = Vec::new();
     let lines = std::iter::once(version.as_slice()).chain(common.iter().map(String::as_bytes));
     pkt_line::write_list(&mut body, lines).ok().map(|()| body)
 }
@@ -57,7 +58,8 @@ pub fn parse_listing(body: &[u8]) -> Option<RemoteRefs> {
     let mut remote = RemoteRefs::default();
     for line in lines(body)? {
         let mut words = line.split(|byte| matches!(byte, b' ' | 0));
-        let (value, name) = (std::str::from_utf8(words.next()?).ok()?, words.next()?);
+        let value = std::str::from_utf8(words.next()?).ok()?;
+        let name = words.next()?;
         if matches!(value, "unborn" | "version" | "shallow") {
             continue;
         }

@@ -24,9 +24,12 @@ impl Transaction {
         git.args(["-c", "core.hooksPath=/dev/null", "update-ref", "-m", "push", "--stdin"]);
         git.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = git.spawn().map_err(|error| format!("cannot run `git`: {error}"))?;
-        let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (stdin, stdout, stderr) =
-            (stdin.expect("a pipe"), stdout.expect("a pipe"), stderr.expect("a pipe"));
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
+        let stdin = stdin.expect("a pipe");
+        let stdout = stdout.expect("a pipe");
+        let stderr = stderr.expect("a pipe");
         let message = std::thread::spawn(move || stderr_tail(stderr));
         let mut transaction =
             Self { child, stdin: BufWriter::new(stdin), stdout: BufReader::new(stdout), stderr: message };
@@ -61,7 +64,8 @@ impl Transaction {
     /// Sends a command, and returns whether Git confirms it.
     fn send(&mut self, command: &str) -> bool {
         let written = writeln!(self.stdin, "{command}").and_then(|()| self.stdin.flush());
-        let (confirmation, mut line) = (format!("{command}: ok\n"), String::new());
+        let confirmation = format!("{command}: ok\n");
+        let mut line = String::new();
         while written.is_ok() && self.stdout.read_line(&mut line).is_ok_and(|read| read > 0) {
             if line == confirmation {
                 return true;

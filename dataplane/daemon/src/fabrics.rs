@@ -112,11 +112,13 @@ fn open_udp(config: &FabricOptions, cores: usize) -> Result<Ports, String> {
         busy_poll_us: Some(udp.busy_poll_us).filter(|us| *us > 0),
         ..UdpOptions::default()
     };
-    let (mut ports, mut datagram_max_bytes) = (Vec::new(), u32::MAX);
+    let mut ports = Vec::new();
+    let mut datagram_max_bytes = u32::MAX;
     for index in 0..workers {
         let port = Udp::bind(worker_address(velo_socket::dual_stack(udp.listen), index)?, &options)
             .map_err(|error| error.to_string())?;
-        let (local, caps) = (port.local(), port.caps());
+        let local = port.local();
+        let caps = port.caps();
         datagram_max_bytes = datagram_max_bytes.min(caps.datagram_max_bytes as u32);
         let address = udp.advertise.map_or(Ok(local), |advertised| worker_address(advertised, index))?;
         ports.push(OpenPort {
@@ -169,7 +171,9 @@ fn open_dpdk(config: &FabricOptions) -> Result<Ports, String> {
     };
     let queues =
         Dpdk::start(options).and_then(|running| running.open(0)).map_err(|error| error.to_string())?;
-    let (count, mut ports, mut datagram_max_bytes) = (queues.len(), Vec::new(), u32::MAX);
+    let count = queues.len();
+    let mut ports = Vec::new();
+    let mut datagram_max_bytes = u32::MAX;
     for (index, queue) in queues.into_iter().enumerate() {
         let device = queue.device().clone();
         if count > 1 && device.steering() == Steering::Hash {

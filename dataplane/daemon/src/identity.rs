@@ -184,8 +184,9 @@ impl Identity {
     /// [`IdentityError`]. An invalid revocation list is an error too, because ignoring it would admit revoked
     /// nodes.
     pub fn load(paths: &Paths, revoked: &RevokedNodes) -> Result<Self, IdentityError> {
-        let (key_path, certificate_path, ca_path) =
-            (paths.node_key(), paths.node_certificate(), paths.ca_certificate());
+        let key_path = paths.node_key();
+        let certificate_path = paths.node_certificate();
+        let ca_path = paths.ca_certificate();
         let key = read_identity_file(&key_path)?;
         let certificate = |path: &Path| {
             CertificateDer::from_pem_slice(&read_identity_file(path)?).map_err(|error| malformed(path, error))
@@ -256,11 +257,12 @@ impl Identity {
             Ok(config)
         };
         let configs = (|| {
-            let (mut data_server, mut data_client) = (server(DATA_ALPN, true)?, client(DATA_ALPN, true)?);
+            let mut data_server = server(DATA_ALPN, true)?;
+            let mut data_client = client(DATA_ALPN, true)?;
             velo_fabric::tcp::prepare_server(&mut data_server);
             velo_fabric::tcp::prepare_client(&mut data_client);
-            let (mut session_server, mut session_client) =
-                (server(SESSION_ALPN, true)?, client(SESSION_ALPN, true)?);
+            let mut session_server = server(SESSION_ALPN, true)?;
+            let mut session_client = client(SESSION_ALPN, true)?;
             session_server.alpn_protocols.extend(OUTDATED_SESSION_ALPNS.map(Vec::from));
             session_client.alpn_protocols.extend(OUTDATED_SESSION_ALPNS.map(Vec::from));
             Ok::<_, rustls::Error>(Self {

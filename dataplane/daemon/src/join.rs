@@ -215,8 +215,8 @@ fn encode_pem(der: &[u8]) -> String {
 
 /// Verifies the issued certificate in the same way as peers will.
 fn verify_certificate(joined: &Joined, token: &Token, key: &rcgen::KeyPair) -> Result<NodeId, String> {
-    let (node_certificate, ca_certificate) =
-        (CertificateDer::from(joined.certificate.clone()), CertificateDer::from(joined.authority.clone()));
+    let node_certificate = CertificateDer::from(joined.certificate.clone());
+    let ca_certificate = CertificateDer::from(joined.authority.clone());
     if cluster_of(&ca_certificate) != Some(token.cluster) {
         return Err("the authority's certificate does not match".to_owned());
     }
@@ -260,7 +260,10 @@ fn repeat_while_busy(
     on_busy: impl FnOnce(),
 ) -> Result<Joined, JoinError> {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    let (started, mut backoff, mut on_busy, mut closed) = (Instant::now(), BUSY_BACKOFF, Some(on_busy), 0);
+    let started = Instant::now();
+    let mut backoff = BUSY_BACKOFF;
+    let mut on_busy = Some(on_busy);
+    let mut closed = 0;
     loop {
         let result = attempt();
         let is_busy = match &result {

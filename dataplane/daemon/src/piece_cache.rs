@@ -109,7 +109,8 @@ mod tests {
         let metrics = Arc::new(Metrics::default());
         let cache = PieceCache::new(25, Arc::clone(&metrics));
         let counts = || {
-            let (counters, gauges) = (&metrics.counters, &metrics.gauges);
+            let counters = &metrics.counters;
+            let gauges = &metrics.gauges;
             [&counters.hot_hits_total, &counters.hot_misses_total, &gauges.hot_bytes]
                 .map(|count| count.load(Ordering::Relaxed))
         };

@@ -59,7 +59,8 @@ pub fn run(mut config: Config, started: impl FnOnce(&Config, Reload)) -> anyhow:
     if config.net.trusted {
         handle.note("`net.trusted` is on: content may be sent unencrypted to peers that also set it");
     }
-    let (engine, notifier) = (handle.clone(), handle.clone());
+    let engine = handle.clone();
+    let notifier = handle.clone();
     let maintenance = store
         .start_maintenance(scrub_options(&config), move |blob, bytes| notifier.notify_stored(blob, bytes))?;
     let local = LocalSocket::start(&paths.socket(), store.clone(), sessions.clone(), handle)?;

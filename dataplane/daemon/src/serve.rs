@@ -99,7 +99,8 @@ impl Serve for StoreServe {
         };
         // Look up the content before applying limits: "busy" invites a retry, which is useless for missing
         // content.
-        let (start, bytes) = (range.start, range.end - range.start);
+        let start = range.start;
+        let bytes = range.end - range.start;
         let served = self.store.serve(blob, part, range).map_err(|error| {
             add(&self.metrics.counters.serve_refused_total, 1);
             match error {
@@ -159,7 +160,8 @@ impl Serve for StoreServe {
             velo_store::ServedContent::Mapped(range) => ServedContent::Mapped(range),
         };
         if let Some(coded) = coding_key.and_then(|key| self.encoder.encode(key, read_kind, &content)) {
-            let (len, content) = (coded.len() as u32, ServedContent::Bytes(coded));
+            let len = coded.len() as u32;
+            let content = ServedContent::Bytes(coded);
             return Ok(Served { content, len, lease: Box::new(guard) });
         }
         Ok(Served { content, len, lease: Box::new((served.lease, guard)) })

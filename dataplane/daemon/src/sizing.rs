@@ -61,7 +61,8 @@ pub(crate) fn raise_memory(config: &mut Config) {
     }
     let fastest = ports.iter().filter_map(|port| port.rate_bytes_per_s()).max();
     let rdma_bytes = RDMA_SERVE_SHARE * ports.len() as u64 * port_serve_bytes(fastest);
-    let (cores, host) = (topology::usable_core_count(&topology::cores()), rustix::system::sysinfo());
+    let cores = topology::usable_core_count(&topology::cores());
+    let host = rustix::system::sysinfo();
     config.dataplane.memory =
         Bytes(memory_bytes(config, cores, rdma_bytes, host.totalram * u64::from(host.mem_unit)));
 }

@@ -225,7 +225,9 @@ impl Verifier {
 }
 
 pub(crate) fn store_piece(tag: u64, target: Arc<Target>, verified: &Verified<impl AsRef<[u8]>>) -> Verdict {
-    let (index, bytes, hole) = (verified.index(), verified.len() as u32, verified.is_hole());
+    let index = verified.index();
+    let bytes = verified.len() as u32;
+    let hole = verified.is_hole();
     match target.write(verified) {
         Ok(is_new) => Verdict::Good { tag, target, index, bytes, hole, is_new },
         Err(StoreError::PieceBusy { .. }) => Verdict::Busy { tag },

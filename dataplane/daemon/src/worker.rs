@@ -117,7 +117,8 @@ impl Worker {
         let mut last_empty_poll: Option<Instant> = None;
         let mut iterations = 0u32;
         let mut paths = HashMap::new();
-        let (mut health_published_at, mut failed) = (Instant::now(), false);
+        let mut health_published_at = Instant::now();
+        let mut failed = false;
         loop {
             let mut work = self.commands.pop_batch(&mut commands, COMMAND_BATCH);
             for command in commands.drain(..) {
@@ -263,7 +264,8 @@ impl Worker {
                     // The engine must see the arrival before the verdict.
                     let is_bulk = u64::from(piece_len) == PIECE_BYTES;
                     self.events.send(WorkerEvent::Arrived { path, tag, bytes }, is_bulk);
-                    let (len, piece_len) = (bytes as usize, piece_len as usize);
+                    let len = bytes as usize;
+                    let piece_len = piece_len as usize;
                     self.verifiers.submit(ReceivedPiece {
                         tag,
                         target,
@@ -330,13 +332,14 @@ mod tests {
 
     /// Checks that a worker still handles commands when poll(2) fails.
     fn works_without_waiting() {
-        let (worker_sleeper, engine) =
-            (Sleeper::new().expect("descriptors"), Sleeper::new().expect("descriptors"));
+        let worker_sleeper = Sleeper::new().expect("descriptors");
+        let engine = Sleeper::new().expect("descriptors");
         let (mut commands, received) = ring(8, worker_sleeper.waker());
         let (events, mut consumer) = ring(8, engine.waker());
         let fabric = Box::new(Tcp::new(TcpOptions::default(), Arc::new(EmptyStore)).expect("descriptors"));
         let stats = Arc::new(WorkerStats::new(&*fabric, String::new(), None));
-        let (verifiers, poll) = (VerifierQueues::default(), Poll::Adaptive);
+        let verifiers = VerifierQueues::default();
+        let poll = Poll::Adaptive;
         let worker = Worker {
             index: 3,
             fabric,

@@ -64,7 +64,8 @@ impl WorkerStats {
             FabricCounters::default().named().map(|(name, _)| metric_name(name)).collect();
         carrier.extra_counters(&mut |name, _| names.push(name));
         let zeros = || names.iter().map(|_| AtomicU64::new(0)).collect();
-        let (values, base) = (zeros(), zeros());
+        let values = zeros();
+        let base = zeros();
         Self {
             description: Mutex::new(description),
             placement: OnceLock::new(),
@@ -148,7 +149,8 @@ impl WorkerStats {
         for (direction, name, meter) in
             [("received", "received_bytes", &self.received), ("sent", "sent_bytes", &self.sent)]
         {
-            let (port_bytes, peak) = (self.value(name), meter.peak_bytes_per_s.load(Relaxed));
+            let port_bytes = self.value(name);
+            let peak = meter.peak_bytes_per_s.load(Relaxed);
             let total: u64 = workers
                 .iter()
                 .filter(|other| other.fabric == self.fabric)
@@ -274,7 +276,8 @@ mod tests {
     fn port_statistics_survive_a_device_replacement() {
         let stats =
             |name| Arc::new(WorkerStats::new(&FakeFabric(0, 0), "a port".to_owned(), Some(info(name))));
-        let (one, other) = (stats("rxe0:1"), stats("rxe1:1"));
+        let one = stats("rxe0:1");
+        let other = stats("rxe1:1");
         let workers = [one.clone(), other.clone()];
         let at = |ms| one.started.max(other.started) + Duration::from_millis(ms);
         for (ms, bytes) in [(300, 0), (800, 50_000_000), (900, 51_000_000), (1_300, 100_000_000)] {
@@ -292,7 +295,8 @@ mod tests {
         one.carrier_replaced("the port again".to_owned(), info("rxe0:1"));
         // A long gap between samples does not affect the peak rate.
         one.publish(&FakeFabric(7, 0), at(9_000));
-        let (mut counters, mut gauges) = (Vec::new(), Vec::new());
+        let mut counters = Vec::new();
+        let mut gauges = Vec::new();
         one.append_port_samples(&mut counters, &mut gauges);
         let labels = "{fabric=\"rdma\",port=\"rxe0:1\"}";
         assert!(counters.contains(&(format!("fabric_port_received_bytes_total{labels}"), 100_000_007)));

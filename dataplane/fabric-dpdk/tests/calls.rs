@@ -24,7 +24,8 @@ fn a_busy_worker_makes_no_system_calls() {
         return;
     }
     let dir = tempfile::tempdir().expect("a folder can be made");
-    let (socket, trace) = (dir.path().join("socket"), dir.path().join("trace"));
+    let socket = dir.path().join("socket");
+    let trace = dir.path().join("trace");
     match Command::new("strace").args(["-o", "/dev/null", "true"]).status() {
         Ok(status) if status.success() => {}
         Ok(_) => return skip("system calls of a DPDK worker: strace may not trace"),

@@ -15,7 +15,8 @@ fn probe(plugin: &Path) -> DpdkError {
 
 /// Compiles a plugin of one line of C; none where there is no compiler.
 fn compiled(dir: &Path, source: &str) -> Option<std::path::PathBuf> {
-    let (c, so) = (dir.join("plugin.c"), dir.join("plugin.so"));
+    let c = dir.join("plugin.c");
+    let so = dir.join("plugin.so");
     fs::write(&c, source).expect("the temporary directory is writable");
     let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&so).arg(&c).status().ok()?;
     status.success().then_some(so)
@@ -54,7 +55,8 @@ fn a_plugin_of_another_build() {
     let libraries = tempfile::tempdir().expect("a folder can be made");
     let missing = "-Wl,--no-as-needed";
     let needed = compiled(libraries.path(), "int gone;").expect("it compiled before");
-    let (c, so) = (libraries.path().join("needs.c"), libraries.path().join("needs.so"));
+    let c = libraries.path().join("needs.c");
+    let so = libraries.path().join("needs.so");
     fs::write(&c, "int needs;").expect("the temporary directory is writable");
     let linked =
         Command::new("cc").args(["-shared", "-fPIC", missing, "-o"]).args([&so, &c, &needed]).status();

@@ -59,7 +59,8 @@ fn run_role(role: &[String]) {
     }
     let again = echo::request(&mut port, size, if size > 20_000 { 300 } else { 3_000 });
     assert!(again == 0 || !port.caps().lossless, "{again} frames were lost on the way");
-    let (counters, statistics) = (port.counters(), port.device().statistics());
+    let counters = port.counters();
+    let statistics = port.device().statistics();
     assert!(counters.rx_datagrams <= statistics.rx_frames, "{counters:?} {statistics:?}");
     assert_eq!(counters.rx_dropped + counters.tx_dropped, 0, "{counters:?}");
     assert_eq!(counters.calls, 0);

@@ -68,7 +68,9 @@ impl Endpoint {
             reports: VecDeque::new(),
             last_completion: Instant::now(),
         };
-        let (mut handle, mut descriptor, mut len) = (null_mut(), -1, ENDPOINT_BYTES);
+        let mut handle = null_mut();
+        let mut descriptor = -1;
+        let mut len = ENDPOINT_BYTES;
         // SAFETY: the domain is open, `drop` frees the buffers last, and the name has room for `len` bytes.
         unsafe {
             let (region, keys) =

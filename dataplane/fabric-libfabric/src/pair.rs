@@ -169,7 +169,9 @@ mod tests {
     const RECEIVE: ReceiveRequest = ReceiveRequest { id: 0, address: null_mut(), len: 0, lkey: 0 };
 
     fn request(id: u64) -> WorkRequest {
-        let (address, window, region) = (null_mut(), null_mut(), null_mut());
+        let address = null_mut();
+        let window = null_mut();
+        let region = null_mut();
         WorkRequest {
             id,
             kind: 0,
@@ -219,7 +221,8 @@ mod tests {
             posted.sort_by_key(|(serial, _)| {
                 (serial + 1).wrapping_mul(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15))
             });
-            let (mut reports, mut delivered) = (VecDeque::new(), Vec::new());
+            let mut reports = VecDeque::new();
+            let mut delivered = Vec::new();
             for (serial, datagram) in posted {
                 pair.complete(serial, 0, &mut reports);
                 datagram.into_iter().for_each(|datagram| pair.handle_datagram(datagram));

@@ -83,7 +83,8 @@ impl Queue {
 
     /// Waits until the provider has returned the buffers of a pair's READs, and removes the pair.
     pub fn destroy_pair(&self, number: u32) -> Result<(), c_int> {
-        let (mut remaining, mut since) = (usize::MAX, Instant::now());
+        let mut remaining = usize::MAX;
+        let mut since = Instant::now();
         loop {
             let mut endpoint = self.endpoint.lock();
             let has_failed = endpoint.progress().is_err();

@@ -106,7 +106,8 @@ pub unsafe fn register(
     len: usize,
     access: Access,
 ) -> Result<(*mut RegionHandle, Keys), c_int> {
-    let (mut region, mut keys) = (std::ptr::null_mut(), Keys::default());
+    let mut region = std::ptr::null_mut();
+    let mut keys = Keys::default();
     let Keys { lkey, remote_start, rkey } = &mut keys;
     // SAFETY: guaranteed by the caller.
     check(unsafe { velo_register(domain, address, len, access, &mut region, lkey, remote_start, rkey) })?;

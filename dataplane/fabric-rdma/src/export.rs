@@ -134,7 +134,8 @@ unsafe extern "C" fn pair(
 ) -> *mut PairHandle {
     // SAFETY: the device is open, the queue belongs to it, and the structs are valid and not aliased.
     unsafe {
-        let (device, queue) = (&*device.cast::<Device>(), &*queue.cast::<Queue>());
+        let device = &*device.cast::<Device>();
+        let queue = &*queue.cast::<Queue>();
         into_handle(Pair::new(device, queue, &*request, &mut *connection_info), &mut *error)
     }
 }

@@ -73,7 +73,9 @@ impl Queue {
     pub fn arm(&self) -> Result<(), c_int> {
         // SAFETY: `self` owns the channel and the queue. Every received event is acknowledged.
         unsafe {
-            let (mut queue, mut context, mut count) = (ptr::null_mut(), ptr::null_mut(), 0);
+            let mut queue = ptr::null_mut();
+            let mut context = ptr::null_mut();
+            let mut count = 0;
             while ibv_get_cq_event(self.channel.as_ptr(), &mut queue, &mut context) == 0 {
                 count += 1;
             }

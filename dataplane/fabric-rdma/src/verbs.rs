@@ -80,7 +80,8 @@ pub unsafe fn supports_on_demand_reads(context: *mut ibv_context) -> bool {
         if query(context, ptr::null(), &mut attr, size_of::<ibv_device_attr_ex>()) != 0 {
             return false;
         }
-        let (general, connected) = (attr.odp_caps.general_caps, attr.odp_caps.per_transport_caps.rc_odp_caps);
+        let general = attr.odp_caps.general_caps;
+        let connected = attr.odp_caps.per_transport_caps.rc_odp_caps;
         general & u64::from(ibv_odp_general_caps::IBV_ODP_SUPPORT.0) != 0
             && connected & ibv_odp_transport_cap_bits::IBV_ODP_SUPPORT_READ.0 != 0
     }

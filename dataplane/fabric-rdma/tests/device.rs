@@ -60,7 +60,8 @@ fn join(address: &Address, ours: &PreparedPair, theirs: &PreparedPair) {
 }
 
 fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let (mut state, mut noise) = (seed | 1, vec![0; len]);
+    let mut state = seed | 1;
+    let mut noise = vec![0; len];
     for word in noise.chunks_exact_mut(8) {
         state ^= state << 13;
         state ^= state >> 7;
@@ -129,11 +130,13 @@ fn fixture((device, address): &(Device, Address), options: RdmaOptions) -> Fixtu
     let other = Pool::new(MIB as u64).expect("memory");
     device.register(&other, Purpose::Leased).expect("it registers");
     // A fabric only sees the regions that were registered before its creation.
-    let (mut reader, mut server) = (fabric(&other), fabric(&leased));
+    let mut reader = fabric(&other);
+    let mut server = fabric(&leased);
     let prepare = |fabric: &Rdma<Completions>, sequence| {
         device.create_queue_pair(fabric.verbs().queue(), sequence).expect("a queue pair")
     };
-    let (ours, theirs) = (prepare(&reader, 0x12_3456), prepare(&server, 0x65_4321));
+    let ours = prepare(&reader, 0x12_3456);
+    let theirs = prepare(&server, 0x65_4321);
     join(address, &ours, &theirs);
     for (fabric, prepared, peer) in [(&mut reader, ours, 2), (&mut server, theirs, 1)] {
         let Some(qp) = fabric.verbs_mut().adopt(prepared) else { panic!("its number is new") };
@@ -164,7 +167,8 @@ impl Fixture {
 
     fn post(&mut self, piece: u64) {
         let buffer = self.pool.take().expect("a buffer");
-        let (offset_bytes, len) = (piece * MIB as u64, BUFFER_BYTES as u32);
+        let offset_bytes = piece * MIB as u64;
+        let len = BUFFER_BYTES as u32;
         let read = Read { tag: piece, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes, len, buffer };
         assert!(self.reader.post_read(PATH, read).is_ok());
     }
@@ -179,7 +183,8 @@ impl Fixture {
 #[test]
 fn pieces_are_read_from_leased_memory() {
     let Some(device) = device() else { return };
-    let (of, rate) = (&device.0, device.0.rate_bytes_per_s());
+    let of = &device.0;
+    let rate = device.0.rate_bytes_per_s();
     println!(
         "{}, lending by {:?}, {rate:?} B/s, room for {} pairs",
         of.port(),
@@ -190,7 +195,9 @@ fn pieces_are_read_from_leased_memory() {
     fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathValidated { .. })));
     fixture.done.clear();
     let started = Instant::now();
-    let (pieces, mut next, mut right) = ((SIZE / MIB) as u64, 0, 0);
+    let pieces = (SIZE / MIB) as u64;
+    let mut next = 0;
+    let mut right = 0;
     while next < 16 {
         fixture.post(next);
         next += 1;
@@ -257,7 +264,8 @@ struct Ends {
 impl Ends {
     fn new(device: &Device, address: &Address) -> Self {
         let queue = || device.create_completion_queue(2).expect("a queue");
-        let (mut reader, mut owner) = (queue(), queue());
+        let mut reader = queue();
+        let mut owner = queue();
         let (of_reader, of_owner) = Self::connect(device, address, &mut reader, &mut owner);
         Self { reader, of_reader, owner, of_owner }
     }
@@ -278,7 +286,8 @@ impl Ends {
     fn reconnect(&mut self, device: &Device, address: &Address) {
         self.reader.retire(self.of_reader);
         self.owner.retire(self.of_owner);
-        let (end, mut destroyed) = (Instant::now() + TIMEOUT, 0);
+        let end = Instant::now() + TIMEOUT;
+        let mut destroyed = 0;
         while destroyed < 2 {
             assert!(Instant::now() < end, "the pairs are not destroyed");
             for queue in [&mut self.reader, &mut self.owner] {
@@ -301,7 +310,8 @@ impl Ends {
     fn revoke(&mut self) {
         assert!(self.owner.revoke(self.of_owner, 0));
         self.owner.flush();
-        let (end, mut revoked) = (Instant::now() + TIMEOUT, false);
+        let end = Instant::now() + TIMEOUT;
+        let mut revoked = false;
         while !revoked {
             assert!(Instant::now() < end, "it is not taken back");
             self.owner.poll(&mut |_, event| revoked |= matches!(event, Event::Revoked { tag: 0, .. }));
@@ -314,7 +324,8 @@ impl Ends {
         buffer.as_mut().fill(0xee);
         self.reader.read(self.of_reader, 0, span, buffer).expect("there is room");
         self.reader.flush();
-        let (end, mut ended) = (Instant::now() + TIMEOUT, None);
+        let end = Instant::now() + TIMEOUT;
+        let mut ended = None;
         while ended.is_none() {
             assert!(Instant::now() < end, "the READ does not end");
             self.reader.poll(&mut |_, event| {
@@ -335,7 +346,8 @@ impl Ends {
 
 /// Memory to read into, and memory that is leased.
 fn two_pools(device: &Device) -> (Pool, Pool) {
-    let (pool, leased) = (Pool::new(4 << 20).expect("memory"), Pool::new(4 << 20).expect("memory"));
+    let pool = Pool::new(4 << 20).expect("memory");
+    let leased = Pool::new(4 << 20).expect("memory");
     device.register(&pool, Purpose::ReadTarget).expect("it registers");
     device.register(&leased, Purpose::Leased).expect("it registers");
     (pool, leased)

@@ -104,7 +104,8 @@ fn printed_by_c(statements: &str) -> Vec<u64> {
          int main(void) {{\n{statements}return 0; }}\n"
     );
     let dir = tempfile::tempdir().expect("a directory");
-    let (file, program) = (dir.path().join("layout.c"), dir.path().join("layout"));
+    let file = dir.path().join("layout.c");
+    let program = dir.path().join("layout");
     std::fs::write(&file, source).expect("room");
     let compiler = std::env::var_os("CC").unwrap_or_else(|| "cc".into());
     let compiled = Command::new(compiler).arg(&file).arg("-o").arg(&program).status().expect("a C compiler");
@@ -163,7 +164,8 @@ fn structures_are_laid_out_as_in_c() {
             compared += 1;
         }
     }
-    let (wr, bind) = (offset_of!(ibv_send_wr, wr), offset_of!(ibv_send_wr, bind_mw_tso_union));
+    let wr = offset_of!(ibv_send_wr, wr);
+    let bind = offset_of!(ibv_send_wr, bind_mw_tso_union);
     let ours = [
         wr + offset_of!(rdma_t, remote_addr),
         wr + offset_of!(rdma_t, rkey),

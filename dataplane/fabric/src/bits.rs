@@ -83,7 +83,8 @@ mod tests {
             filled in 0..=SlotSet::CAPACITY,
             steps in prop::collection::vec((0..SlotSet::CAPACITY, any::<bool>()), 1..20),
         ) {
-            let (mut set, mut model) = (SlotSet::default(), BTreeSet::from_iter(0..filled));
+            let mut set = SlotSet::default();
+            let mut model = BTreeSet::from_iter(0..filled);
             (0..filled).for_each(|slot| set.insert(slot));
             for (slot, is_member) in steps {
                 set.set(slot, is_member);

@@ -139,7 +139,8 @@ impl Pool {
         let mut free: Vec<u32> = std::iter::from_fn(|| slab.pop()).collect();
         let all_free = free.len() == self.capacity();
         if all_free {
-            let (start, bytes) = (slab.memory.start.as_ptr().cast(), self.capacity() * BUFFER_BYTES);
+            let start = slab.memory.start.as_ptr().cast();
+            let bytes = self.capacity() * BUFFER_BYTES;
             // SAFETY: the range lies in the mapping, and this thread has taken every buffer in it. It reads
             // as zeros afterwards. If the kernel refuses, the memory stays.
             let _ = unsafe { mm::madvise(start, bytes, Advice::LinuxDontNeed) };
@@ -458,7 +459,8 @@ mod tests {
     #[test]
     fn buffers_are_reused_in_lifo_order_with_full_length() {
         let pool = Pool::new(8 << 20).unwrap();
-        let (a, mut b) = (pool.take().unwrap(), pool.take().unwrap());
+        let a = pool.take().unwrap();
+        let mut b = pool.take().unwrap();
         b.as_mut()[BUFFER_BYTES - 1] = 77;
         b.set_len(10);
         assert_eq!((b.as_ref().len(), b.len()), (10, 10));
@@ -477,7 +479,8 @@ mod tests {
         let pool = Pool::with(PoolOptions { bytes: 4 << 20, huge_pages: false, populate: false }).unwrap();
         let kept = setup(&pool);
         pool.take().unwrap().as_mut()[0] = 7;
-        let (mut watch, now) = (IdleWatch::default(), Instant::now());
+        let mut watch = IdleWatch::default();
+        let now = Instant::now();
         watch.release_if_idle(&pool, now);
         watch.release_if_idle(&pool, now + unused);
         let free: Vec<_> = std::iter::from_fn(|| pool.take()).collect();
@@ -544,7 +547,8 @@ mod tests {
         let overwritten = AtomicBool::new(false);
         thread::scope(|scope| {
             for id in 1..=4u64 {
-                let (pool, overwritten) = (pool.clone(), &overwritten);
+                let pool = pool.clone();
+                let overwritten = &overwritten;
                 scope.spawn(move || {
                     for round in 0..if cfg!(miri) { 40 } else { 20_000u64 } {
                         let Some(mut buffer) = pool.take() else { continue };

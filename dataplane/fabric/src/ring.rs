@@ -395,7 +395,8 @@ mod tests {
         let sleeper = Sleeper::new().unwrap();
         let (mut producer, mut consumer) = ring(64, sleeper.waker());
         let sum = thread::spawn(move || {
-            let (mut sum, mut items) = (0, Vec::new());
+            let mut sum = 0;
+            let mut items = Vec::new();
             loop {
                 while consumer.pop_batch(&mut items, 16) > 0 {
                     sum += items.drain(..).sum::<u64>();

@@ -259,7 +259,8 @@ impl ThreadedSource {
             let thread_sleeper = Sleeper::new()?;
             let (jobs, job_consumer) = ring(JOBS_PER_THREAD, thread_sleeper.waker());
             let (response_producer, responses) = ring(JOBS_PER_THREAD, sleeper.waker());
-            let (serve, sendable) = (serve.clone(), sendable.clone());
+            let serve = serve.clone();
+            let sendable = sendable.clone();
             let thread = thread::Builder::new().name(format!("velo-read-{i}")).spawn(move || {
                 run_io_thread(&*serve, job_consumer, response_producer, &thread_sleeper, &sendable)
             })?;
@@ -267,7 +268,8 @@ impl ThreadedSource {
             io_threads.push(IoThread { jobs: Some(jobs), responses, in_flight, thread: Some(thread) });
         }
         let waiting = VecDeque::with_capacity(MAX_QUEUED_REQUESTS);
-        let (idle, usage) = (IdleWatch::default(), HashMap::with_capacity(MAX_QUEUED_REQUESTS));
+        let idle = IdleWatch::default();
+        let usage = HashMap::with_capacity(MAX_QUEUED_REQUESTS);
         Ok(Self { serve, pool, idle, reserve: None, waiting, usage, io_threads, sleeper })
     }
 

@@ -13,7 +13,8 @@ const MIN_SEGMENTS: u32 = 500;
 /// Returns the retransmissions per million sent data segments, or `None` if too few were sent.
 pub fn retransmitted_ppm(socket: impl AsFd) -> Option<u64> {
     let mut info = [0u32; DATA_SEGS_OUT + 1];
-    let (descriptor, mut len) = (socket.as_fd().as_raw_fd(), size_of_val(&info) as libc::socklen_t);
+    let descriptor = socket.as_fd().as_raw_fd();
+    let mut len = size_of_val(&info) as libc::socklen_t;
     // SAFETY: the descriptor is open, the kernel writes at most `len` bytes, and any bytes are valid integers.
     // JUSTIFICATION: rustix has no wrapper for `TCP_INFO`.
     let result = unsafe {
@@ -25,7 +26,8 @@ pub fn retransmitted_ppm(socket: impl AsFd) -> Option<u64> {
             &raw mut len,
         )
     };
-    let (retransmitted, sent) = (info[TOTAL_RETRANS], info[DATA_SEGS_OUT]);
+    let retransmitted = info[TOTAL_RETRANS];
+    let sent = info[DATA_SEGS_OUT];
     (result == 0 && sent >= MIN_SEGMENTS)
         .then(|| u64::from(retransmitted.min(sent)) * 1_000_000 / u64::from(sent))
 }

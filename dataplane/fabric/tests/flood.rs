@@ -58,7 +58,8 @@ fn a_flood_does_no_harm() {
     let content = noise(1, 24 * MIB);
     let blob = pair.b_source.add(&content, &[]);
     pair.connect(1);
-    let (to_a, pool) = (pair.a.local(), pair.pool.clone());
+    let to_a = pair.a.local();
+    let pool = pair.pool.clone();
     let Pair { mut a, mut b, mut a_done, mut b_done, .. } = pair;
     let read = |tag: u64| {
         let buffer = pool.take().unwrap();
@@ -85,10 +86,12 @@ fn a_flood_does_no_harm() {
             a.post_read(1, read(next)).unwrap();
             next += 1;
         }
-        let (mut checked, mut idle_since) = (0u64, None);
+        let mut checked = 0u64;
+        let mut idle_since = None;
         // Reads and verifies pieces until `until` returns true. Returns bytes per second.
         let mut read_until = |until: &dyn Fn() -> bool| {
-            let (start, mut bytes) = (Instant::now(), 0u64);
+            let start = Instant::now();
+            let mut bytes = 0u64;
             while !until() {
                 assert!(start.elapsed() < Duration::from_secs(300), "the flood does not end");
                 step(&mut a, &mut a_done, &mut idle_since);
@@ -112,7 +115,8 @@ fn a_flood_does_no_harm() {
         let mut flooder = Flooder::new(&recording);
         flooder.flood(closed_port, |sent| sent < ROUND);
         let before = resident_bytes();
-        let (mut closed, mut live) = (0.0, 0.0);
+        let mut closed = 0.0;
+        let mut live = 0.0;
         let flooded = Instant::now();
         for _ in 0..rounds {
             for (to, goodput) in [(closed_port, &mut closed), (to_a, &mut live)] {

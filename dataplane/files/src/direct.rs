@@ -187,7 +187,8 @@ mod tests {
     /// Returns the number of rounds until the disk counts as slow. Each round has `writes` concurrent writes
     /// of 1 MB that take `write_us`, and then a pause.
     fn fast_rounds(writes: u32, write_us: u64, pause_us: u64) -> usize {
-        let (mut monitor, mut now) = (RateMonitor::default(), Instant::now());
+        let mut monitor = RateMonitor::default();
+        let mut now = Instant::now();
         let is_fast = |_: &u32| {
             (0..writes).for_each(|_| monitor.begin(now));
             now += Duration::from_micros(write_us);

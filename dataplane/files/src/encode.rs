@@ -87,7 +87,9 @@ pub fn encode(
         None => OutboardBuilder::new(encoding.size_bytes),
     };
     let mut builder = DeltaBuilder::default();
-    let (mut body_bytes, mut pages, mut single_piece_hash) = (0, 0, *base.blob.as_bytes());
+    let mut body_bytes = 0;
+    let mut pages = 0;
+    let mut single_piece_hash = *base.blob.as_bytes();
     changed_pieces(encoding, Some(&PieceHasher::update), on_progress, &mut |changed| {
         if pieces.count() == 1 {
             single_piece_hash = changed.value;
@@ -215,7 +217,8 @@ impl Comparison<'_> {
         let mut scratch = self.scratch();
         let page_bytes = u64::from(self.encoding.page_bytes).min(PIECE_BYTES) as usize;
         let part_bytes = PART_BYTES.max(page_bytes);
-        let (mut hasher, mut hashed) = (PieceHasher::new(self.pieces, index), 0);
+        let mut hasher = PieceHasher::new(self.pieces, index);
+        let mut hashed = 0;
         let mut hash = |part: &[u8]| self.hash.iter().for_each(|hash| hash(&mut hasher, part));
         // Hashing needs the entire piece. Otherwise only the dirty parts are read.
         let dirty_parts = dirty.map(|dirty| parts(dirty, &range, page_bytes, part_bytes));

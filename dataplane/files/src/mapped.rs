@@ -117,7 +117,8 @@ impl MappedFile {
     /// # Panics
     /// If the piece does not exist or has another length.
     pub fn store(self: &Arc<Self>, index: u64, bytes: Option<&[u8]>) -> io::Result<Stored> {
-        let (state, range) = (&self.states[index as usize], self.pieces.range(index));
+        let state = &self.states[index as usize];
+        let range = self.pieces.range(index);
         if bytes.is_some_and(|bytes| bytes.as_ptr() == self.address_of(range.start)) {
             let was_sealed = state.swap(SEALED, AcqRel) == SEALED;
             return Ok(if was_sealed { Stored::Duplicate } else { Stored::InPlace });
@@ -315,7 +316,8 @@ mod tests {
 
     #[test]
     fn a_late_transfer_cannot_overwrite_a_sealed_piece() {
-        let (mapped, good) = (empty(3 * PIECE_BYTES + 5), vec![7; PIECE]);
+        let mapped = empty(3 * PIECE_BYTES + 5);
+        let good = vec![7; PIECE];
         let mut slow = mapped.claim(1).expect("missing");
         slow.allocate().expect("memory");
         assert!(mapped.claim(1).is_none() && mapped.range(PIECE_BYTES..PIECE_BYTES + 1).is_none());

@@ -14,7 +14,8 @@ const MAX_GROUPS: usize = 65_536;
 pub fn peer_groups(stream: &UnixStream) -> io::Result<Vec<u32>> {
     let mut groups = vec![0u32; MAX_GROUPS];
     let mut bytes = size_of_val(groups.as_slice()) as libc::socklen_t;
-    let (socket, buffer) = (stream.as_raw_fd(), groups.as_mut_ptr().cast());
+    let socket = stream.as_raw_fd();
+    let buffer = groups.as_mut_ptr().cast();
     // SAFETY: the kernel writes at most `bytes` bytes, which is the size of `groups`.
     if unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, libc::SO_PEERGROUPS, buffer, &raw mut bytes) } != 0
     {

@@ -215,7 +215,8 @@ mod tests {
     #[test]
     fn content_and_holes_are_the_same_in_every_order() {
         const PIECE: usize = PIECE_BYTES as usize;
-        let (dense, hole) = (vec![7; PIECE], vec![0; PIECE]);
+        let dense = vec![7; PIECE];
+        let hole = vec![0; PIECE];
         let half = [&dense[..PIECE / 2], &hole[..PIECE / 2]].concat();
         let pairs = [[&dense, &dense], [&dense, &hole], [&hole, &dense], [&dense, &half], [&half, &hole]];
         let pieces: Vec<&[u8]> =
@@ -284,10 +285,13 @@ mod tests {
             let pieces: Vec<_> = content.chunks(PIECE).enumerate().collect();
             std::thread::scope(|scope| {
                 for first in 0..4 {
-                    let (pieces, file, writer) = (&pieces, &file, &writer);
+                    let pieces = &pieces;
+                    let file = &file;
+                    let writer = &writer;
                     scope.spawn(move || {
                         for (index, piece) in pieces.iter().rev().skip(first).step_by(4) {
-                            let (mut actual, offset) = (vec![1; piece.len()], (index * PIECE) as u64);
+                            let mut actual = vec![1; piece.len()];
+                            let offset = (index * PIECE) as u64;
                             // The page cache then has the old bytes.
                             file.read_exact_at(&mut actual, offset).expect("readable");
                             write(writer, file, piece, offset).expect("free space");

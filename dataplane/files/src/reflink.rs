@@ -68,7 +68,8 @@ pub(crate) fn unshared(a: &File, b: &File, size_bytes: u64) -> Option<Vec<Range<
     {
         return None;
     }
-    let (first, second) = (extents(a)?, extents(b)?);
+    let first = extents(a)?;
+    let second = extents(b)?;
     // A concurrent write is detected here, or by the file's timestamps.
     (is_clean(a)? && is_clean(b)?).then_some(())?;
     let shared = common(&first, &second);
@@ -77,13 +78,12 @@ pub(crate) fn unshared(a: &File, b: &File, size_bytes: u64) -> Option<Vec<Range<
 
 /// Returns the ranges that both files map to the same physical blocks.
 fn common(a: &[Extent], b: &[Extent]) -> Vec<Range<u64>> {
-    let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
+    let mut a = a.iter().peekable();
+    let mut b = b.iter().peekable();
     let mut common: Vec<Range<u64>> = Vec::new();
     while let (Some(extent_a), Some(extent_b)) = (a.peek(), b.peek()) {
-        let (start, end) = (
-            extent_a.logical.max(extent_b.logical),
-            (extent_a.logical + extent_a.len).min(extent_b.logical + extent_b.len),
-        );
+        let start = extent_a.logical.max(extent_b.logical);
+        let end = (extent_a.logical + extent_a.len).min(extent_b.logical + extent_b.len);
         // Compressed, encrypted, unwritten and unaligned extents have additional flags.
         let plain = |extent: &Extent| extent.flags & !(LAST | MERGED) == SHARED;
         if start < end
@@ -120,7 +120,8 @@ fn has_comparable_extents(file: &File) -> Option<bool> {
 
 /// Whether the file has no dirty pages and none under writeback.
 fn is_clean(file: &File) -> Option<bool> {
-    let (range, mut cached) = ([0u64; 2], CacheStat::default());
+    let range = [0u64; 2];
+    let mut cached = CacheStat::default();
     // SAFETY: the kernel reads a `struct cachestat_range` (two zeros mean the entire file), writes a
     // `struct cachestat`, and keeps neither pointer. Older kernels return ENOSYS.
     let result = unsafe { libc::syscall(CACHESTAT, file.as_raw_fd(), range.as_ptr(), &raw mut cached, 0u32) };
@@ -175,7 +176,8 @@ mod tests {
     #[test]
     fn finds_unshared_ranges_of_modified_reflink() {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (disk, mounted) = (scratch.path().join("disk"), scratch.path().join("mounted"));
+        let disk = scratch.path().join("disk");
+        let mounted = scratch.path().join("mounted");
         std::fs::create_dir(&mounted).expect("new");
         File::create(&disk).and_then(|disk| disk.set_len(400 << 20)).expect("sparse");
         if !run("mkfs.xfs", &["-q".as_ref(), disk.as_ref()])
@@ -191,7 +193,8 @@ mod tests {
 
     fn change_a_clone(dir: &Path) {
         const BYTES: u64 = 4 << 20;
-        let (base, new) = (dir.join("base"), dir.join("new"));
+        let base = dir.join("base");
+        let new = dir.join("new");
         std::fs::write(&base, vec![7; BYTES as usize]).expect("free space");
         let base = File::open(&base).expect("exists");
         base.sync_all().expect("a disk");

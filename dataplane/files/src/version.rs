@@ -84,7 +84,8 @@ impl Version {
         } else {
             std::iter::once(0..base.size_bytes).collect()
         };
-        let (steps, bodies) = (Vec::new(), Arc::default());
+        let steps = Vec::new();
+        let bodies = Arc::default();
         Ok(Self { file, offset_bytes, base, data, immutable: true, steps, bodies, outboard })
     }
 
@@ -186,7 +187,8 @@ impl Version {
         }
         let delta = read_delta(&file, offset_bytes, delta_bytes)?;
         if delta.base() != self.sized_blob() {
-            let (needed, given) = (delta.base().blob, self.sized_blob().blob);
+            let needed = delta.base().blob;
+            let given = self.sized_blob().blob;
             return Err(DeltaError::Base { needed, given }.into());
         }
         let find = |base: &SizedBlob| {
@@ -341,7 +343,8 @@ impl Version {
     /// The body of a piece in delta `number`.
     fn body(&self, number: usize, piece: &ChangedPiece) -> Result<Arc<PieceBody>, FileError> {
         self.bodies.get_or_decode(self.steps[number].cache_key, piece.index(), || {
-            let (step, range) = (&self.steps[number], piece.body());
+            let step = &self.steps[number];
+            let range = piece.body();
             let mut body = vec![0; (range.end - range.start) as usize];
             step.file
                 .read_exact_at(&mut body, step.offset_bytes + range.start)
@@ -358,7 +361,8 @@ impl Version {
         reads: &mut u32,
     ) -> Result<(), FileError> {
         while !to.is_empty() {
-            let (index, start) = (offset_bytes / PIECE_BYTES, offset_bytes % PIECE_BYTES);
+            let index = offset_bytes / PIECE_BYTES;
+            let start = offset_bytes % PIECE_BYTES;
             let (part, rest) = to.split_at_mut(to.len().min((PIECE_BYTES - start) as usize));
             self.read_step(steps, index, start as usize, part, reads)?;
             offset_bytes += part.len() as u64;

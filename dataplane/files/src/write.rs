@@ -101,8 +101,10 @@ impl Version {
         index: u64,
         piece: &mut [u8],
     ) -> Result<u64, FileError> {
-        let (at, pieces) = (index * PIECE_BYTES, Pieces::new(self.sized_blob().size_bytes));
-        let (changed, is_trusted) = (self.is_changed(index), self.is_immutable());
+        let at = index * PIECE_BYTES;
+        let pieces = Pieces::new(self.sized_blob().size_bytes);
+        let changed = self.is_changed(index);
+        let is_trusted = self.is_immutable();
         if !changed
             && ((initial == InitialContent::Base && is_trusted)
                 || (initial == InitialContent::Empty && self.is_hole(index)))
@@ -164,7 +166,8 @@ impl Version {
 /// Writes these parts of `new`, and punches holes for zero parts. Returns their total length.
 fn write_parts(to: &File, parts: &[Range<usize>], new: &[u8], at: u64) -> io::Result<u64> {
     for part in parts {
-        let (bytes, offset) = (&new[part.clone()], at + part.start as u64);
+        let bytes = &new[part.clone()];
+        let offset = at + part.start as u64;
         if velo_simd::is_zero(bytes) {
             punch(to, offset, bytes.len() as u64)?;
         } else {
@@ -185,7 +188,8 @@ pub(crate) fn write_changed_pages(to: &File, existing: &[u8], new: &[u8], at: u6
         (differing[page / 64] >> (page % 64) & 1 == 1).then(|| velo_simd::is_zero(&new[range]))
     };
     let pages = new.len().div_ceil(PAGE_BYTES);
-    let (mut page, mut written) = (0, 0);
+    let mut page = 0;
+    let mut written = 0;
     while page < pages {
         let run = state(page);
         let first = page;

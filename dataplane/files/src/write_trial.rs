@@ -53,7 +53,9 @@ mod tests {
     /// Returns the percentage of direct writes, given the time of a piece on the link and on the disk.
     fn direct_percent(link_us: u64, disk_us: impl Fn(u64) -> u64) -> u64 {
         const CACHE_US: u64 = 500;
-        let (mut trial, mut now, mut direct) = (WriteTrial::default(), Instant::now(), 0);
+        let mut trial = WriteTrial::default();
+        let mut now = Instant::now();
+        let mut direct = 0;
         for piece in 0..100_000 {
             let (write_us, locked_us) =
                 if trial.is_direct() { (disk_us(piece), 0) } else { (CACHE_US, CACHE_US) };

@@ -37,7 +37,8 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
 
 /// The delta as a file, its size, and its number of changed pieces.
 fn delta(base: &Version, new: &[u8], dirty: Option<&[Range<u64>]>) -> (File, u64, usize) {
-    let (mut to, new_file) = (tempfile::tempfile().expect("a file"), file(new));
+    let mut to = tempfile::tempfile().expect("a file");
+    let new_file = file(new);
     let encoding = Encoding {
         base,
         new: NewVersion::File(&new_file),
@@ -70,7 +71,8 @@ fn dirty(content: &mut [u8], seed: u64, count: usize) {
 #[test]
 fn a_chain_is_read_and_written_as_its_last_version() {
     let first = noise(1, 9 * MIB + 77);
-    let (mut chain, mut current) = (hashed(&first), first.clone());
+    let mut chain = hashed(&first);
+    let mut current = first.clone();
     for step in 0..12u64 {
         dirty(&mut current, step, 20);
         let len = current.len();
@@ -96,7 +98,8 @@ fn a_chain_is_read_and_written_as_its_last_version() {
     assert!(content(&to) == current);
     assert!(written < 2 * MIB as u64, "{written} bytes for one damaged page and a cut end");
     // Squash the chain.
-    let (mut squashed, ranges) = (tempfile::tempfile().expect("a file"), chain.changed_ranges());
+    let mut squashed = tempfile::tempfile().expect("a file");
+    let ranges = chain.changed_ranges();
     let mut short = hashed(&first);
     let encoding = Encoding {
         base: &short,
@@ -116,22 +119,28 @@ fn a_chain_is_read_and_written_as_its_last_version() {
 #[test]
 fn zstd_makes_a_smaller_delta_of_the_same_version() {
     let first = noise(18, 3 * MIB);
-    let (base, mut current) = (hashed(&first), first.clone());
+    let base = hashed(&first);
+    let mut current = first.clone();
     let words = b"a log says the same things again and again, in another order each time; ".repeat(3000);
     current[MIB / 2..MIB / 2 + words.len()].copy_from_slice(&words);
     current[2 * MIB..2 * MIB + words.len()]
         .iter_mut()
         .zip(&words)
         .for_each(|(to, from)| *to = from ^ *to >> 6);
-    let (new, size_bytes) = (file(&current), current.len() as u64);
+    let new = file(&current);
+    let size_bytes = current.len() as u64;
     let [lz4, zstd] = [Compression::Lz4, Compression::Zstd].map(|compression| {
         let mut to = tempfile::tempfile().expect("a file");
-        let (dirty, page_bytes, threads, update) = (None, 4096, 2, None);
+        let dirty = None;
+        let page_bytes = 4096;
+        let threads = 2;
+        let update = None;
         let new = NewVersion::File(&new);
         let encoding =
             Encoding { base: &base, new, size_bytes, dirty, page_bytes, compression, threads, update };
         let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
-        let (mut version, made) = (hashed(&first), tempfile::tempfile().expect("a file"));
+        let mut version = hashed(&first);
+        let made = tempfile::tempfile().expect("a file");
         version.push_delta(to, 0, encoded.delta_bytes).expect("a matching delta");
         version.write(&made, 2, &|_| true).expect("valid");
         assert!(content(&made) == current, "{compression:?}");
@@ -172,7 +181,8 @@ fn sparse_images_stay_sparse_and_holes_are_not_read() {
 
 #[test]
 fn a_sparse_version_is_recognised_but_a_lost_extent_is_not() {
-    let (size_bytes, data) = (64 << 20, noise(1, MIB));
+    let size_bytes = 64 << 20;
+    let data = noise(1, MIB);
     let sparse = || {
         let file = tempfile::tempfile().expect("a file");
         file.set_len(size_bytes).expect("a hole");
@@ -278,7 +288,8 @@ fn the_chain_length_is_limited() {
 fn a_sparse_file_overlays_its_base() {
     let first = noise(11, 5 * MIB);
     let base = hashed(&first);
-    let (over, mut current) = (tempfile::tempfile().expect("a file"), first.clone());
+    let over = tempfile::tempfile().expect("a file");
+    let mut current = first.clone();
     over.set_len(first.len() as u64).expect("sparse");
     // Preallocated space does not count as data.
     let _ = rustix::fs::fallocate(&over, rustix::fs::FallocateFlags::empty(), 0, first.len() as u64);
@@ -304,7 +315,8 @@ fn a_sparse_file_overlays_its_base() {
     assert_eq!(encoded.delta.changed().len(), 3);
 
     // Dirty ranges may be finer than the file system's extents.
-    let (over, mut current) = (tempfile::tempfile().expect("a file"), first.clone());
+    let over = tempfile::tempfile().expect("a file");
+    let mut current = first.clone();
     over.set_len(size_bytes).expect("sparse");
     over.write_all_at(&[5; 512], 100_000).expect("free space");
     current[100_000..100_512].fill(5);
@@ -383,7 +395,8 @@ fn the_derived_id_equals_the_full_hash() {
         // `delta` asserts that the derived id is correct.
         let (file, bytes, _) = delta(&base, &current, None);
         base.push_delta(file, 0, bytes).expect("a matching delta");
-        let (named, outboard) = (base.sized_blob(), base.outboard().cloned());
+        let named = base.sized_blob();
+        let outboard = base.outboard().cloned();
         base = Version::open_stored(self::file(&current), 0, named, outboard).expect("its own outboard");
     }
 }
@@ -400,7 +413,8 @@ fn encoding_updates_the_copy_of_the_base() {
         dirty(&mut current, version, 20);
         current.copy_within(5 * PAGE..9 * PAGE, 300 * PAGE); // moved pages
         current[2 * MIB..2 * MIB + 9000].fill(0);
-        let (mut to, new) = (tempfile::tempfile().expect("a file"), file(&current));
+        let mut to = tempfile::tempfile().expect("a file");
+        let new = file(&current);
         let encoding = Encoding {
             base: &base,
             new: NewVersion::File(&new),
@@ -421,7 +435,8 @@ fn encoding_updates_the_copy_of_the_base() {
             outboard,
         )
         .expect("its own outboard");
-        let (mut made, to_file) = (before, tempfile::tempfile().expect("a file"));
+        let mut made = before;
+        let to_file = tempfile::tempfile().expect("a file");
         made.push_delta(to, 0, encoded.delta_bytes).expect("a matching delta");
         made.write(&to_file, 2, &|_| true).expect("valid");
         assert!(content(&to_file) == current);
@@ -439,7 +454,9 @@ fn safetensors(name: &str, padding: usize, data: &[u8]) -> Vec<u8> {
 
 /// Returns the delta as a file and its size, or `None` if the files have no common tensor.
 fn tensor_delta(base: &[u8], new: &[u8]) -> Option<(File, u64)> {
-    let (base, new, mut to) = (hashed(base), hashed(new), file(b""));
+    let base = hashed(base);
+    let new = hashed(new);
+    let mut to = file(b"");
     let read = |version| TensorFile::read(version).expect("readable");
     let pairing = Pairing::new(&read(&new)?, &[&TensorIndex::new(vec![read(&base)?.into()])])?;
     let size_bytes = encode_tensors(&new, &pairing, &[base], 2, &mut to, &|_| true).expect("encoded");
@@ -466,15 +483,17 @@ fn a_chain_follows_a_tensor_that_is_renamed_and_moves_by_odd_offsets() {
 
 #[test]
 fn any_header_gives_a_correct_delta_or_none() {
-    let (valid, mut random, mut deltas) =
-        (safetensors("a", 0, &noise(1, 1000)), SmallRng::seed_from_u64(2), 0);
+    let valid = safetensors("a", 0, &noise(1, 1000));
+    let mut random = SmallRng::seed_from_u64(2);
+    let mut deltas = 0;
     for _ in 0..2000 {
         let mut other = valid.clone();
         other[random.random_range(0..valid.len() - 1000)] = b"0123456789\"\0\xff"[random.random_range(0..13)];
         other.truncate(random.random_range(0..8 * valid.len()));
         let (base, new) = if random.random() { (&valid, &other) } else { (&other, &valid) };
         let Some((delta, size_bytes)) = tensor_delta(base, new) else { continue };
-        let (mut version, mut result) = (hashed(base), vec![0; new.len()]);
+        let mut version = hashed(base);
+        let mut result = vec![0; new.len()];
         version.push_delta(delta, 0, size_bytes).expect("it fits");
         version.read(0, 0, &mut result).expect("readable");
         assert!(result == *new);

@@ -27,8 +27,8 @@ fn tensor(seed: u64, bytes: usize) -> Vec<u8> {
 
 fn gguf(template: &str, tensors: &[(&str, &[u8])]) -> Vec<u8> {
     let text = |text: &str| [&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat();
-    let (word, long) =
-        (|value: u32| value.to_le_bytes().to_vec(), |value: usize| (value as u64).to_le_bytes().to_vec());
+    let word = |value: u32| value.to_le_bytes().to_vec();
+    let long = |value: usize| (value as u64).to_le_bytes().to_vec();
     let mut parts = vec![b"GGUF".to_vec(), word(3), long(tensors.len()), long(3)];
     parts.extend([
         text("general.alignment"),
@@ -73,11 +73,14 @@ fn pytorch(stem: &str, storages: &[&[u8]]) -> Vec<u8> {
 
 /// Returns the size of the delta, after checking its result.
 fn delta_bytes(base: &[u8], new: &[u8]) -> Option<u64> {
-    let (old, target, mut delta) = (version(base), version(new), tempfile::tempfile().unwrap());
+    let old = version(base);
+    let target = version(new);
+    let mut delta = tempfile::tempfile().unwrap();
     let read = |version| TensorFile::read(version).unwrap();
     let pairing = Pairing::new(&read(&target)?, &[&TensorIndex::new(vec![read(&old)?.into()])])?;
     let size_bytes = encode_tensors(&target, &pairing, &[old], 1, &mut delta, &|_| true).unwrap();
-    let (mut built, result) = (version(base), tempfile::tempfile().unwrap());
+    let mut built = version(base);
+    let result = tempfile::tempfile().unwrap();
     built.push_delta(delta, 0, size_bytes).unwrap();
     built.write(&result, 1, &|_| true).unwrap();
     let mut bytes = vec![0; new.len()];
@@ -113,7 +116,8 @@ fn pytorch_storages_are_found_after_a_rename_an_insertion_and_training() {
 
 #[test]
 fn any_damaged_header_gives_a_correct_delta_or_none() {
-    let (data, mut random) = (tensor(1, 64), SmallRng::seed_from_u64(3));
+    let data = tensor(1, 64);
+    let mut random = SmallRng::seed_from_u64(3);
     for valid in [gguf("t", &[("a", &data), ("b", &data)]), pytorch("m", &[&data, &data])] {
         let mut deltas = 0;
         for _ in 0..500 {

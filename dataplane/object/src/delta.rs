@@ -188,7 +188,8 @@ impl Delta {
         let mut body_at = 0;
         for entry in index.chunks_exact(ENTRY_BYTES) {
             let word = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("4 bytes"));
-            let (index, body_bytes) = (word(0), word(4));
+            let index = word(0);
+            let body_bytes = word(4);
             if changed.last().is_some_and(|last| last.index >= index) || u64::from(index) >= pieces.count() {
                 return Err(DeltaError::Format("piece indexes are out of order or out of range"));
             }
@@ -210,7 +211,8 @@ impl Delta {
     /// Returns the index from which all pieces must be in the delta, because the size change prevents reusing
     /// the base's chaining values. For equal sizes this is the piece count.
     pub fn first_required_piece(base_bytes: u64, target_bytes: u64) -> u64 {
-        let (base, target) = (Pieces::new(base_bytes), Pieces::new(target_bytes));
+        let base = Pieces::new(base_bytes);
+        let target = Pieces::new(target_bytes);
         if base_bytes == target_bytes {
             target.count()
         } else if base.count() == 1 || target.count() == 1 {
@@ -316,7 +318,8 @@ impl Footer {
         if !(has_pages || bytes[100..] == SEGMENTS_MAGIC) || bytes[89..100] != [0; 11] {
             return Err(DeltaError::Format("invalid magic"));
         }
-        let (base, target) = (parse_blob(bytes)?, parse_blob(&bytes[BLOB_BYTES..])?);
+        let base = parse_blob(bytes)?;
+        let target = parse_blob(&bytes[BLOB_BYTES..])?;
         let changed = u64::from_le_bytes(bytes[80..88].try_into().expect("8 bytes"));
         if changed > Pieces::new(target.size_bytes).count() {
             return Err(DeltaError::Format("more changed pieces than the target has"));
@@ -348,7 +351,8 @@ impl DeltaBuilder {
         let index = u32::try_from(index).expect("piece index fits in u32");
         assert!(self.changed.last().is_none_or(|last| last.index < index), "piece indexes must be ascending");
         assert!(body_bytes <= MAX_BODY_BYTES as usize, "body too large: {body_bytes} bytes");
-        let (body_bytes, body_at) = (body_bytes as u32, self.body_at);
+        let body_bytes = body_bytes as u32;
+        let body_at = self.body_at;
         self.changed.push(ChangedPiece { index, body_bytes, body_at, value });
         self.body_at += u64::from(body_bytes);
     }

@@ -79,7 +79,8 @@ pub struct PieceHasher {
 impl PieceHasher {
     /// For piece `index` of a blob.
     pub fn new(pieces: Pieces, index: u64) -> Self {
-        let (mut hasher, is_only) = (blake3::Hasher::new(), pieces.count() == 1);
+        let mut hasher = blake3::Hasher::new();
+        let is_only = pieces.count() == 1;
         if !is_only {
             hasher.set_input_offset(index * PIECE_BYTES);
         }

@@ -212,7 +212,8 @@ mod tests {
     #[test]
     fn full_and_empty_sets_do_not_allocate() {
         for len in [0, 1, 64, 65, 130] {
-            let (mut up, mut down) = (PieceSet::new(len), PieceSet::full(len));
+            let mut up = PieceSet::new(len);
+            let mut down = PieceSet::full(len);
             for index in 0..len {
                 assert!(up.insert(index) && down.remove(index));
                 assert_eq!(up.iter().collect::<Vec<_>>(), (0..=index).collect::<Vec<_>>());

@@ -302,7 +302,8 @@ impl<B: AsRef<[u8]>> Tree<B> {
     /// If there is no such entry.
     pub fn entry(&self, index: usize) -> Entry<'_> {
         let record = self.record(index);
-        let (mode, flags) = (u32_at(record, field::MODE), u16_at(record, field::FLAGS));
+        let mode = u32_at(record, field::MODE);
+        let flags = u16_at(record, field::FLAGS);
         let kind = EntryKind::of(mode, flags);
         let restricted = flags & RESTRICTED != 0 && kind != EntryKind::Symlink;
         Entry {
@@ -389,7 +390,8 @@ impl<B: AsRef<[u8]>> Tree<B> {
 
     /// The first index whose path does not satisfy `before`.
     fn partition(&self, before: impl Fn(&[u8]) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.entries);
+        let mut low = 0;
+        let mut high = self.entries;
         while low < high {
             let middle = low + (high - low) / 2;
             if before(self.path(middle)) { low = middle + 1 } else { high = middle }

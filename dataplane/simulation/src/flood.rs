@@ -134,7 +134,8 @@ impl Flooder {
     /// If it receives a response.
     pub fn flood(&mut self, to: SocketAddr, should_continue: impl Fn(u64) -> bool) -> u64 {
         let Self { port, random, recording, noise } = self;
-        let (start, mut sent) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut sent = 0;
         while should_continue(sent) {
             let due = start.elapsed().as_micros() as u64 * PACKETS_PER_S / 1_000_000;
             if sent >= due {

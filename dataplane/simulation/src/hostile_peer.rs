@@ -231,7 +231,8 @@ impl Harness {
                     let first = input.below(SEGMENTS_PER_READ as u32);
                     let max_bits = (SEGMENTS_PER_READ as u32 - first).min(64);
                     let mask = input.word() & (u64::MAX >> (64 - max_bits)) | 1;
-                    let (number, stamp) = (input.below(1 << 12), input.below(1 << 20));
+                    let number = input.below(1 << 12);
+                    let stamp = input.below(1 << 20);
                     Message::Credit(Credit { slot, read, number, stamp, first: first as u16, mask })
                 }
                 8 => Message::End { slot, read },

@@ -118,8 +118,10 @@ impl Link {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = |end| format!("velo-{}-{number}-{end}", std::process::id());
-        let (a, b) = (End::new(name("a"), 1)?, End::new(name("b"), 2)?);
-        let (mtu, queues) = (mtu.to_string(), queues.to_string());
+        let a = End::new(name("a"), 1)?;
+        let b = End::new(name("b"), 2)?;
+        let mtu = mtu.to_string();
+        let queues = queues.to_string();
         let mut arguments = vec!["link", "add", DEVICE, "mtu", &mtu];
         arguments.extend(["numtxqueues", &queues, "numrxqueues", &queues]);
         arguments.extend(["netns", a.name(), "type", "veth", "peer", "name", DEVICE, "mtu", &mtu]);
@@ -139,7 +141,8 @@ impl Link {
     pub fn bonded() -> io::Result<Self> {
         const MEMBER: &str = "member0";
         let name = |end| format!("velo-{}-bond-{end}", std::process::id());
-        let (a, b) = (End::new(name("a"), 1)?, End::new(name("b"), 2)?);
+        let a = End::new(name("a"), 1)?;
+        let b = End::new(name("b"), 2)?;
         a.ip(&["link", "add", DEVICE, "type", "bond", "mode", "active-backup", "miimon", "100"])?;
         ip(&[
             "link",
@@ -181,8 +184,8 @@ impl Hub {
         hub.bridge.ip(&["link", "add", "hub", "type", "bridge"])?;
         hub.bridge.ip(&["link", "set", "hub", "up"])?;
         for number in 1..=count {
-            let (end, port) =
-                (End::new(format!("{}-{number}", hub.bridge.name), number)?, format!("port{number}"));
+            let end = End::new(format!("{}-{number}", hub.bridge.name), number)?;
+            let port = format!("port{number}");
             let pair =
                 ["netns", end.name(), "type", "veth", "peer", "name", &port, "netns", hub.bridge.name()];
             ip(&[&["link", "add", DEVICE], &pair[..]].concat())?;

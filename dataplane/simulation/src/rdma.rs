@@ -192,7 +192,8 @@ impl State {
     fn execute(&mut self, at: u64, device: usize, qp: u32, work: Work) {
         let faults = self.devices[device].faults;
         let Some(pair) = self.devices[device].pairs.get(&qp) else { return };
-        let (peer, failed) = (pair.peer, pair.failed);
+        let peer = pair.peer;
+        let failed = pair.failed;
         if failed {
             return self.flush(device, qp, work);
         }
@@ -237,7 +238,8 @@ impl State {
                     let result = Err(WorkError::RemoteAccess);
                     return self.schedule_event(at, device, qp, PendingEvent::Read { tag, buffer, result });
                 };
-                let (len, to) = (from.len as usize, buffer.as_mut());
+                let len = from.len as usize;
+                let to = buffer.as_mut();
                 let owner = self.devices[other].faults;
                 if owner.overwrite_after_ns.is_some_and(|after| {
                     apply_drift(owner.drift_ppm, at.saturating_sub(lease.since_ns)) >= after
@@ -286,7 +288,8 @@ impl State {
         if std::mem::replace(&mut pair.retired, true) {
             return;
         }
-        let (queue, lost) = (std::mem::take(&mut pair.queue), std::mem::take(&mut pair.lost));
+        let queue = std::mem::take(&mut pair.queue);
+        let lost = std::mem::take(&mut pair.lost);
         for (tag, buffer) in lost {
             self.schedule_event(
                 at,
@@ -341,7 +344,8 @@ impl Network {
     /// Connects two devices by a pair of queue pairs.
     pub fn connect(&self, a: &Device, b: &Device) -> (QueuePair, QueuePair) {
         let mut net = self.0.lock();
-        let (qp_a, qp_b) = (net.next_id() as u32, net.next_id() as u32);
+        let qp_a = net.next_id() as u32;
+        let qp_b = net.next_id() as u32;
         for (device, qp, peer) in [(a.device, qp_a, (b.device, qp_b)), (b.device, qp_b, (a.device, qp_a))] {
             let pair = Pair {
                 peer: Some(peer),
@@ -459,7 +463,8 @@ impl Verbs for Device {
 
     fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
         let mut net = self.network.0.lock();
-        let (rkey, since_ns) = (net.next_id() as u32, net.now_ns);
+        let rkey = net.next_id() as u32;
+        let since_ns = net.now_ns;
         let device = &mut net.devices[self.device];
         if device.pairs.get(&qp.0).is_none_or(|pair| pair.retired) {
             return None;
@@ -481,7 +486,8 @@ impl Verbs for Device {
     }
 
     fn poll(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
-        let (mut count, clock) = (0, self.clock());
+        let mut count = 0;
+        let clock = self.clock();
         let mut callback = |event: Event<'_>| callback(clock, event);
         while count < RECEIVES_PER_PATH {
             let mut net = self.network.0.lock();

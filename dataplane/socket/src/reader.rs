@@ -107,7 +107,8 @@ impl BlobReader {
             return Ok(());
         }
         let pieces = Pieces::new(self.size_bytes);
-        let (first, last) = (range.start / velo_object::PIECE_BYTES, (end - 1) / velo_object::PIECE_BYTES);
+        let first = range.start / velo_object::PIECE_BYTES;
+        let last = (end - 1) / velo_object::PIECE_BYTES;
         for index in first..=last {
             if !ready.contains(index) {
                 self.client.wait(self.blob, pieces.range(index), self.timeout)?;

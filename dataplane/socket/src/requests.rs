@@ -421,7 +421,8 @@ impl Client {
     pub fn list_attribute(&mut self, attribute: Attribute) -> Result<Vec<(ObjectId, String)>, ClientError> {
         let mut values: Vec<(ObjectId, String)> = Vec::new();
         loop {
-            let (after, count) = (values.last().map(|(id, _)| *id), values.len());
+            let after = values.last().map(|(id, _)| *id);
+            let count = values.len();
             let request = Request::ListAttribute(attribute, after);
             let page = expect!(self.call(&request, &[]), Response::MetadataEntries(page) => page)?;
             values.extend(page.into_iter().filter_map(|(key, value)| {

@@ -23,11 +23,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     let source = dir.path().join("source");
     make_noise(&source, mib)?;
 
-    let (mut copies, mut puts) = (Vec::new(), Vec::new());
-    let (mut copy_cpu, mut put_cpu) = (Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut puts = Vec::new();
+    let mut copy_cpu = Vec::new();
+    let mut put_cpu = Vec::new();
     for _ in 0..rounds {
         let target = dir.path().join("copy");
-        let (started, (_, cpu)) = (Instant::now(), cpu_seconds()?);
+        let started = Instant::now();
+        let (_, cpu) = cpu_seconds()?;
         if !Command::new("cp").arg(&source).arg(&target).status()?.success() {
             return Err("cp failed".into());
         }
@@ -38,7 +41,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         let directory = dir.path().join("store");
         let (store, _) = Store::open(StoreOptions::new(&directory))?;
         let file = File::open(&source)?;
-        let (started, (cpu, _)) = (Instant::now(), cpu_seconds()?);
+        let started = Instant::now();
+        let (cpu, _) = cpu_seconds()?;
         let mut put = store.begin_put()?;
         let ingested = put.ingest_file(&file)?;
         put.commit(ObjectId { kind: ObjectKind::Blob, blob: ingested.blob }, None)?;
@@ -48,7 +52,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         drop(store);
         fs::remove_dir_all(&directory)?;
     }
-    let (copy, put) = (median(copies), median(puts));
+    let copy = median(copies);
+    let put = median(puts);
     let gigabytes = (mib << 20) as f64 / 1e9;
     println!("cp  {copy:.3} s  {:.2} GB/s  {:.2} s of CPU", gigabytes / copy, median(copy_cpu));
     println!("put {put:.3} s  {:.2} GB/s  {:.2} s of CPU", gigabytes / put, median(put_cpu));

@@ -318,7 +318,8 @@ impl Allocator {
         let images = std::mem::take(&mut *self.deferred_images.lock());
         // The pacer limits no rate here, but stops the hashing at a shutdown.
         let control = ScanControl::paced(Pacer::new(u64::MAX, self.shared.checks.clone()));
-        let (used_before, mut intact) = (self.catalog.files.tick(), HashSet::new());
+        let used_before = self.catalog.files.tick();
+        let mut intact = HashSet::new();
         for image in images {
             if let Ok(Some(record)) = self.catalog.index.file(&image)
                 && self.verifier.verify_chain(image, &mut intact, &control).unwrap_or(false)
@@ -367,7 +368,8 @@ impl Allocator {
         candidates.retain(|(id, record)| {
             record.volume == volume.number && !exempt.contains(id) && self.catalog.files.is_idle(id)
         });
-        let (mut kept_bytes, limits) = (0, self.limits(volume));
+        let mut kept_bytes = 0;
+        let limits = self.limits(volume);
         while kept_bytes < limits.min_cache_bytes
             && let Some((_, newest)) = candidates.pop()
         {
@@ -432,7 +434,8 @@ impl Allocator {
         let slack =
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
         let with_slack = |bytes| if bytes == 0 { 0 } else { bytes + slack };
-        let (total_bytes, volume_bytes) = (with_slack(total_bytes), with_slack(volume_bytes));
+        let total_bytes = with_slack(total_bytes);
+        let volume_bytes = with_slack(volume_bytes);
         let mut intact = HashSet::new();
         loop {
             let guard = self.change_lock.acquire()?;
@@ -456,7 +459,8 @@ impl Allocator {
                 Ok(record.stored_bytes)
             })?;
             if unproven.is_empty() {
-                let (mut removed_files, mut graph) = (Vec::new(), self.catalog.index.dependencies()?);
+                let mut removed_files = Vec::new();
+                let mut graph = self.catalog.index.dependencies()?;
                 let freed = select_victims(&candidates, total_bytes, (volume, volume_bytes), |id, record| {
                     if is_unproven(&id) || graph.is_base(&id) {
                         Ok(0)
@@ -522,7 +526,8 @@ fn select_victims(
     (volume, volume_bytes): (u8, u64),
     mut free: impl FnMut(BlobId, FileRecord) -> Result<u64, StoreError>,
 ) -> Result<u64, StoreError> {
-    let (mut freed, mut others) = (0, Vec::new());
+    let mut freed = 0;
+    let mut others = Vec::new();
     for candidate @ (id, record) in candidates {
         if record.volume == volume && freed < volume_bytes {
             freed += free(*id, *record)?;

@@ -260,7 +260,8 @@ impl Catalog {
 
     /// Flushes all unflushed commits on a volume.
     pub fn flush_committed(&self, volume: &Volume) -> Result<(), StoreError> {
-        let (root, disk) = (volume.dir.folder(""), &volume.handles()?.disk);
+        let root = volume.dir.folder("");
+        let disk = &volume.handles()?.disk;
         disk.flush().map_err(lost_write(&root))?;
         if disk.has_writeback_error() {
             return Err(StoreError::LostWrite { path: root, error: io::ErrorKind::Other.into() });

@@ -88,7 +88,8 @@ impl ChangeLock {
     /// Takes the lock, retires failed volumes and retries failed deletions. Fails once the store is closed,
     /// because the index is marked as clean then.
     pub fn acquire(&self) -> Result<ChangeGuard<'_>, StoreError> {
-        let (mut in_use, acquired_at) = (self.in_use.lock(), Instant::now());
+        let mut in_use = self.in_use.lock();
+        let acquired_at = Instant::now();
         self.ensure_open()?;
         self.retire_failed(&mut in_use)?;
         in_use.iter().for_each(|volume| self.delete_leftovers(volume));
@@ -125,7 +126,8 @@ impl ChangeLock {
     /// Starts the health check threads.
     pub fn watch_volumes(self: &Arc<Self>) -> Result<(), StoreError> {
         for volume in self.shared.volumes.working().filter(|volume| volume.number != HOME) {
-            let (volume, change_lock) = (volume.clone(), Arc::downgrade(self));
+            let volume = volume.clone();
+            let change_lock = Arc::downgrade(self);
             let thread = std::thread::Builder::new().name("velo-disk".into());
             thread.spawn(move || monitor_volume(&volume, &change_lock)).at("a thread")?;
         }
@@ -161,7 +163,8 @@ impl ChangeLock {
 
     /// Deletes the leftovers of a volume, until one deletion fails.
     fn delete_leftovers(&self, volume: &Volume) {
-        let (leftovers, mut has_failed) = (volume.take_leftovers(), false);
+        let leftovers = volume.take_leftovers();
+        let mut has_failed = false;
         for leftover in leftovers {
             let deleted = match &leftover {
                 _ if has_failed => None,

@@ -176,7 +176,8 @@ impl Copier {
     /// Starts or joins the background copy of a large reference. Returns `None` for a small one, and while a
     /// transfer writes the blob into a sink.
     pub fn begin_copy(self: &Arc<Self>, reference: &Reference) -> Result<Option<Arc<Staging>>, StoreError> {
-        let (id, size_bytes) = (reference.id, reference.size_bytes());
+        let id = reference.id;
+        let size_bytes = reference.size_bytes();
         if size_bytes <= MAX_EAGER_BYTES {
             return Ok(None);
         }
@@ -252,7 +253,8 @@ impl Copier {
                 // A new file drops the pieces of earlier reads.
                 Err(error) if error.is_full() && deadline.is_some() && has_other_pieces(&staging, &range) => {
                     staging.abandon()?;
-                    let (size_bytes, outboard) = (staging.size_bytes(), staging.outboard());
+                    let size_bytes = staging.size_bytes();
+                    let outboard = staging.outboard();
                     let next = self.transfers.stage(
                         *id,
                         size_bytes,
@@ -285,7 +287,8 @@ impl Copier {
         batch: &[u64],
         holes: Option<&PieceSet>,
     ) -> Result<(), StoreError> {
-        let (file, pieces) = (reference.open()?, Pieces::new(staging.size_bytes()));
+        let file = reference.open()?;
+        let pieces = Pieces::new(staging.size_bytes());
         let outboard = staging.outboard();
         let damaged = || StoreError::Damaged(reference.id);
         let copy = |buffer: &mut [u8], at: u64| -> Result<(), StoreError> {

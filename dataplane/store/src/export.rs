@@ -67,8 +67,8 @@ impl Exporter {
         if let Some(located) = self.catalog.locate(id)? {
             let copied = self.reader.open_blob(id, false).and_then(|opened| {
                 let BlobFile { file, offset_bytes, size_bytes, .. } = &opened;
-                let (outboard, range) =
-                    (self.catalog.outboard(id)?, *offset_bytes..offset_bytes + size_bytes);
+                let outboard = self.catalog.outboard(id)?;
+                let range = *offset_bytes..offset_bytes + size_bytes;
                 self.copy_pieces(id, Source { file, range, outboard, trusts_holes: true }, sink, on_progress)
             });
             match copied {
@@ -121,8 +121,10 @@ impl Exporter {
         on_progress: &ProgressFn<'_>,
     ) -> Result<u64, StoreError> {
         let Source { file: source_file, range, outboard, trusts_holes } = source;
-        let (offset_bytes, size_bytes) = (range.start, range.end - range.start);
-        let (source, destination) = (id.to_string(), "the destination");
+        let offset_bytes = range.start;
+        let size_bytes = range.end - range.start;
+        let source = id.to_string();
+        let destination = "the destination";
         let pieces = Pieces::new(size_bytes);
         let is_entire_file = offset_bytes == 0 && source_file.metadata().at(&source)?.len() == size_bytes;
         let holes = if is_entire_file && pieces.count() > 1 {

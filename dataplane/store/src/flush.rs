@@ -139,8 +139,9 @@ mod tests {
         /// None without root, loop devices or mkfs.ext4.
         fn mount() -> Option<Self> {
             let disk = Self(tempfile::tempdir().expect("create temp dir"));
-            let (small, image, files) =
-                (disk.0.path().join("small"), disk.0.path().join("small/image"), disk.files());
+            let small = disk.0.path().join("small");
+            let image = disk.0.path().join("small/image");
+            let files = disk.files();
             fs::create_dir(&small).and_then(|()| fs::create_dir(&files)).expect("create directories");
             let run = |program: &str, arguments: &[&str], at: &[&Path]| {
                 let output = Command::new(program).args(arguments).args(at).output();

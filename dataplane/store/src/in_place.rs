@@ -93,7 +93,8 @@ impl InPlace {
     /// Implements [`crate::Store::register_in_place`].
     pub fn register(&self, files: Vec<OfferedFile>) -> Result<Vec<BlobId>, StoreError> {
         self.change_lock.ensure_open()?;
-        let (mut new_references, mut in_place) = (Vec::new(), Vec::new());
+        let mut new_references = Vec::new();
+        let mut in_place = Vec::new();
         for OfferedFile { file, blob, mtime_ns } in files {
             if self.is_location(&blob, &file) {
                 in_place.push(blob);
@@ -182,7 +183,8 @@ impl InPlace {
         let source = "the source";
         let hashed = hash(file, stamp.size_bytes, self.hasher.pass(self.hasher.threads));
         let after = Stamp::of(&file.metadata().at(source)?);
-        let (before_bytes, after_bytes) = (stamp.size_bytes, after.size_bytes);
+        let before_bytes = stamp.size_bytes;
+        let after_bytes = after.size_bytes;
         let changed = || StoreError::SourceChanged { before_bytes, after_bytes };
         // Ignore the ctime, which a new hard link changes. The next probe sees that change and rechecks the
         // file.

@@ -126,7 +126,8 @@ impl Ingester {
 
     /// Commits a temporary file as a loose blob, unless the store has an intact copy.
     fn commit_spooled(&self, spooled: SpooledBlob) -> Result<Ingested, StoreError> {
-        let (id, size_bytes) = (spooled.hashed.id, spooled.size_bytes);
+        let id = spooled.hashed.id;
+        let size_bytes = spooled.size_bytes;
         if self.verifier.verified_record(&id)?.is_some() {
             return Ok(Ingested { blob: id, size_bytes, known: true });
         }

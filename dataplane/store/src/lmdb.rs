@@ -65,7 +65,8 @@ impl<T> Environment<T> {
     ) -> Result<Self, StoreError> {
         fs::create_dir_all(path).at(path)?;
         let path = path.to_owned();
-        let (allocated_bytes, open) = (AtomicU64::new(0), RwLock::new(None));
+        let allocated_bytes = AtomicU64::new(0);
+        let open = RwLock::new(None);
         let environment = Self { name, path, map_bytes, flush, make_tables, allocated_bytes, open };
         environment.reopen()?;
         Ok(environment)

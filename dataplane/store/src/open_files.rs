@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn file_replaced_during_open_is_not_cached() {
-        let (files, id) = (OpenFiles::default(), BlobId::of(b"content"));
+        let files = OpenFiles::default();
+        let id = BlobId::of(b"content");
         let opened = AtomicU64::new(0);
         let open = || {
             let size_bytes = opened.fetch_add(1, Relaxed);
@@ -269,7 +270,8 @@ mod tests {
 
     #[test]
     fn a_hold_waits_for_a_concurrent_removal() {
-        let (files, id) = (OpenFiles::default(), BlobId::of(b"content"));
+        let files = OpenFiles::default();
+        let id = BlobId::of(b"content");
         let unindexed = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let remove = || {

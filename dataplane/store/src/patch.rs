@@ -91,8 +91,8 @@ impl PackPatch {
             }
             distance *= 2;
         }
-        let (len, missing) =
-            (self.pieces.len(index), gaps.iter().map(|gap| gap.end - gap.start).sum::<u64>());
+        let len = self.pieces.len(index);
+        let missing = gaps.iter().map(|gap| gap.end - gap.start).sum::<u64>();
         (len - missing >= len / MIN_LOCAL_DIVISOR).then_some(gaps)
     }
 
@@ -104,7 +104,8 @@ impl PackPatch {
         fetched: &[Vec<u8>],
         expected: Expected<'_>,
     ) -> Option<Verified<Vec<u8>>> {
-        let (gaps, range) = (self.gaps(index)?, self.pieces.range(index));
+        let gaps = self.gaps(index)?;
+        let range = self.pieces.range(index);
         let len = self.pieces.len(index) as usize;
         let mut piece = vec![0; len];
         for run in self.local.runs(range.clone()) {

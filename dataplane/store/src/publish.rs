@@ -168,7 +168,8 @@ impl Publisher {
         if let Some(RootPin { root, existing: known, .. }) = &pinned {
             self.check_stored(*root, known)?;
         }
-        let (mut added, mut moved) = (Vec::with_capacity(staged_files.len()), Vec::new());
+        let mut added = Vec::with_capacity(staged_files.len());
+        let mut moved = Vec::new();
         let result = self
             .rename_all(staged_files, &mut added, &mut moved)
             .and_then(|stamps| self.catalog.index.add(&added, &stamps));

@@ -195,7 +195,8 @@ impl Put {
 
     fn ingest_file_in_place(&mut self, file: &File) -> Result<Ingested, StoreError> {
         let Some(new) = self.context.in_place.prepare_unknown(file)? else { return self.ingest_file(file) };
-        let (blob, size_bytes) = (new.id(), new.size_bytes());
+        let blob = new.id();
+        let size_bytes = new.size_bytes();
         self.hold(blob);
         let stored = self.context.verifier.verified_record(&blob)?.is_some();
         if stored {

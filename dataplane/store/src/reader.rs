@@ -150,7 +150,8 @@ impl Reader {
             let Some(run) = open.extents.runs(range.start..range.end.min(open.size_bytes)).next() else {
                 break;
             };
-            let (offset_bytes, size_bytes) = (run.range.start, run.range.end - run.range.start);
+            let offset_bytes = run.range.start;
+            let size_bytes = run.range.end - run.range.start;
             let Some((base, offset)) = run.base else {
                 let file = reopen(&open.file)?;
                 return Ok(Some(BlobFile {
@@ -190,7 +191,8 @@ impl Reader {
         partial: bool,
     ) -> Result<BlobFile, StoreError> {
         if let Some(mapped) = self.catalog.memory.verified(id) {
-            let (file, lease) = (reopen(mapped.file())?, Lease(Some(self.catalog.open_located(located)?)));
+            let file = reopen(mapped.file())?;
+            let lease = Lease(Some(self.catalog.open_located(located)?));
             return Ok(BlobFile {
                 file,
                 offset_bytes: 0,

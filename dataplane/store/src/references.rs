@@ -172,7 +172,9 @@ impl References {
 
     /// Compares a file with its stamp, records the result, and queues a check if one is needed.
     pub fn probe(&self, reference: &Reference) -> State {
-        let (state, id, path) = (reference.state(), reference.id, reference.path().display());
+        let state = reference.state();
+        let id = reference.id;
+        let path = reference.path().display();
         if state == State::Changed {
             self.remove(reference);
             return state;
@@ -215,7 +217,8 @@ impl References {
 
     /// Removes one location.
     pub fn remove(&self, reference: &Reference) {
-        let (mut table, id) = (self.table.lock(), &reference.id);
+        let mut table = self.table.lock();
+        let id = &reference.id;
         if table.held.get(id).is_some_and(|(_, held)| std::ptr::eq(Arc::as_ptr(held), reference)) {
             table.held.remove(id);
         }
@@ -312,7 +315,8 @@ impl References {
         replaces: Option<&Reference>,
         prepared: &mut PreparedReference<'_>,
     ) -> Result<bool, StoreError> {
-        let (mut table, id) = (self.table.lock(), reference.id);
+        let mut table = self.table.lock();
+        let id = reference.id;
         if replaces.is_some_and(|old| table.slot_of(old).is_none()) {
             return Ok(false);
         }

@@ -76,7 +76,8 @@ impl Remover {
         }
         let guard = self.change_lock.acquire()?;
         self.pins.retry_unreadable();
-        let (mut removed, mut files) = (RemovalStats::default(), Vec::new());
+        let mut removed = RemovalStats::default();
+        let mut files = Vec::new();
         for id in ids {
             if self.catalog.index.file(id)?.is_none() {
                 continue;
@@ -118,7 +119,8 @@ impl Remover {
         self.pins.forget_retired(&root)?;
         let was_pinned = self.pins.release(root, |claim| claims.contains(claim))?;
         let mut removed = RemovalStats::default();
-        let (mut files, mut absent) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut absent = Vec::new();
         for id in root_files.files {
             // The image of another pinned version stays as cache, because its chain may be damaged.
             if self.pins.protects(&id) || self.pins.relies_on_chain(&id) || kept.contains(&id) {
@@ -150,7 +152,8 @@ impl Remover {
     ) -> Result<Vec<BlobId>, StoreError> {
         let mut graph = self.catalog.index.dependencies()?;
         ids.sort_by_cached_key(|id| Reverse(graph.rank(id)));
-        let (mut removed_files, mut bases) = (Vec::new(), Vec::new());
+        let mut removed_files = Vec::new();
+        let mut bases = Vec::new();
         let unindexed = ids.into_iter().try_for_each(|id| {
             let Some(record) = self.catalog.index.file(&id)? else { return Ok(()) };
             if graph.is_base(&id) {
@@ -180,7 +183,8 @@ impl Remover {
     /// together, so that a dependent is rewritten once. Others go in turn, so that little free space is
     /// needed.
     fn remove_bases(&self, bases: Vec<BlobId>, removed: &mut RemovalStats) -> Result<(), StoreError> {
-        let (mut remaining, mut grown_bytes) = (HashSet::<BlobId>::from_iter(bases.iter().copied()), 0);
+        let mut remaining = HashSet::<BlobId>::from_iter(bases.iter().copied());
+        let mut grown_bytes = 0;
         for base in bases.into_iter().rev() {
             if !remaining.contains(&base) {
                 continue;
@@ -209,7 +213,8 @@ impl Remover {
     /// Deletes files that have left the index, continuing after errors, and returns the bytes freed. The
     /// caller holds the change lock.
     pub fn delete_files(&self, removed_files: &[IndexEntry]) -> Result<u64, StoreError> {
-        let (mut freed, mut last_error) = (0, None);
+        let mut freed = 0;
+        let mut last_error = None;
         for volume in self.shared.volumes.all() {
             let on_volume: Vec<&IndexEntry> =
                 removed_files.iter().filter(|indexed| indexed.record.volume == volume.number).collect();
@@ -231,7 +236,9 @@ impl Remover {
     fn delete_from(&self, volume: &Volume, removed_files: &[&IndexEntry]) -> (u64, Option<StoreError>) {
         let space = &volume.space;
         let free_before = space.free_and_total_bytes().map_or(0, |(free, _)| free);
-        let (mut freed, mut last_error, mut last_path) = (0, None, None);
+        let mut freed = 0;
+        let mut last_error = None;
+        let mut last_path = None;
         // ext4 with `data=writeback` reuses the blocks of a deleted file before the deletion is durable.
         // After a power loss the file would be back with other bytes. An open file keeps its blocks, and the
         // flush of any folder commits the journal.

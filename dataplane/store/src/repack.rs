@@ -128,7 +128,8 @@ impl Repacker {
         let mut dependents: Vec<BlobId> = dependents.into_iter().filter(|id| !bases.contains(id)).collect();
         // The first one takes over the shared files, and becomes the base of the later ones.
         dependents.sort_by_cached_key(|id| graph.rank(id));
-        let (mut grown_bytes, mut temporary_error) = (0, None);
+        let mut grown_bytes = 0;
+        let mut temporary_error = None;
         for id in dependents {
             match self.rebase(id, bases) {
                 Ok(bytes) => grown_bytes += bytes,
@@ -149,7 +150,8 @@ impl Repacker {
 
     /// Rewrites the packs for which an index rebuild has chosen a base on another disk.
     pub fn separate_volumes(&self) -> Result<(), StoreError> {
-        let (_guard, index) = (self.rewrite_lock.lock(), &self.catalog.index);
+        let _guard = self.rewrite_lock.lock();
+        let index = &self.catalog.index;
         let volume = |id: &BlobId| index.file(id).ok().flatten().map(|record| record.volume);
         for id in index.dependencies()?.thin_packs() {
             let foreign: HashSet<_> =
@@ -220,7 +222,8 @@ impl Repacker {
     /// Writes a pack without `extents`. The file is flushed whatever the durability, because it may replace
     /// data that has long been on the disk.
     fn write(&self, pack: &IndexEntry, extents: &Extents, path: &Path) -> Result<File, StoreError> {
-        let (id, size_bytes) = (&pack.id, pack.record.size_bytes);
+        let id = &pack.id;
+        let size_bytes = pack.record.size_bytes;
         let file = File::options().write(true).create_new(true).mode(0o444).open(path).at(path)?;
         let mut footer = Vec::new();
         if extents.total_bytes() > 0 {
@@ -228,10 +231,12 @@ impl Repacker {
             footer = ThinFooter { extents: extents.clone(), index_hash }.encode(id, size_bytes);
         }
         file.set_len(size_bytes + footer.len() as u64).at(path)?;
-        let (pieces, mut hasher) = (Pieces::new(size_bytes), blake3::Hasher::new());
+        let pieces = Pieces::new(size_bytes);
+        let mut hasher = blake3::Hasher::new();
         let [mut buffer, mut base_buffer] = [(); 2].map(|()| vec![0; PIECE_BYTES as usize]);
         for index in 0..pieces.count() {
-            let (range, piece) = (pieces.range(index), &mut buffer[..pieces.len(index) as usize]);
+            let range = pieces.range(index);
+            let piece = &mut buffer[..pieces.len(index) as usize];
             self.catalog.read_at(id, piece, range.start)?;
             hasher.update(piece);
             for run in extents.runs(range.clone()) {
@@ -256,9 +261,11 @@ impl Repacker {
     }
 
     fn commit(&self, pack: &IndexEntry, plan: &Plan, file: &File, path: &Path) -> Result<u64, StoreError> {
-        let (IndexEntry { id, record: old, .. }, index) = (pack, &self.catalog.index);
-        let (volume, target, bases) =
-            (self.catalog.volume(old), self.catalog.path(id, old), plan.extents.bases());
+        let IndexEntry { id, record: old, .. } = pack;
+        let index = &self.catalog.index;
+        let volume = self.catalog.volume(old);
+        let target = self.catalog.path(id, old);
+        let bases = plan.extents.bases();
         if let Some(marker) = self.format_marker.as_ref().filter(|_| !bases.is_empty()) {
             marker.mark_thin_packs().at("the format of the data directory")?;
         }

@@ -143,7 +143,8 @@ impl Server {
             },
         };
         let range = clamp_range(id, &range, size_bytes)?;
-        let (offset_bytes, len_bytes) = (base + range.start, range.end - range.start);
+        let offset_bytes = base + range.start;
+        let len_bytes = range.end - range.start;
         let in_file = offset_bytes..offset_bytes + len_bytes;
         let content = if open.extents.overlaps(in_file.clone()) {
             self.shared_content(&file_id, &open, in_file)?

@@ -176,7 +176,8 @@ impl TransferSlots {
 
     /// Records that a transfer is opened, and parks old idle ones. Checking two for each new one shortens the queue.
     fn park_oldest(&self, opened: BlobId) {
-        let (mut slots, mut recent) = (self.table.lock(), self.recent.lock());
+        let mut slots = self.table.lock();
+        let mut recent = self.recent.lock();
         recent.push_back(opened);
         for _ in 0..recent.len().saturating_sub(MAX_RECENT).min(2) {
             let Some(id) = recent.pop_front() else { return };

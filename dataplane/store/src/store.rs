@@ -36,7 +36,8 @@ impl Store {
             return Err(StoreError::TooManyDirs);
         }
         let (home, last_run) = Volume::open(HOME, &options.dir, options.durability)?;
-        let (dir, clean) = (home.dir.clone(), last_run.clean);
+        let dir = home.dir.clone();
+        let clean = last_run.clean;
         let metadata_db = MetadataDb::open(&dir.folder("book"))?;
         let (volumes, plan) = Volumes::open((home, last_run), &options, &metadata_db)?;
         if !plan.index_is_valid {
@@ -132,7 +133,8 @@ impl Store {
     ) -> Result<Maintenance, StoreError> {
         let mut maintenance = Maintenance::new(&self.0.shared.checks);
         for _ in 0..CHECK_THREADS {
-            let (checker, on_available) = (self.0.checker.clone(), on_available.clone());
+            let checker = self.0.checker.clone();
+            let on_available = on_available.clone();
             maintenance.spawn("velo-check", move || checker.run_checks(&on_available))?;
         }
         let parts = self.0.clone();
@@ -144,7 +146,8 @@ impl Store {
             maintenance.spawn("velo-headroom", move || allocator.maintain_headroom())?;
         }
         if self.0.shared.volumes.memory().is_some() {
-            let (write_behind, loader) = (self.0.write_behind.clone(), self.0.loader.clone());
+            let write_behind = self.0.write_behind.clone();
+            let loader = self.0.loader.clone();
             maintenance.spawn("velo-write", move || write_behind.run())?;
             maintenance.spawn("velo-load", move || loader.run())?;
         }

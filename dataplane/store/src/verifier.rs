@@ -215,7 +215,8 @@ impl Verifier {
         located: &BlobLocation,
         range: Range<u64>,
     ) -> Result<(Arc<OpenFile>, bool), StoreError> {
-        let (id, size_bytes) = (&located.file, located.record.size_bytes);
+        let id = &located.file;
+        let size_bytes = located.record.size_bytes;
         let path = self.catalog.path(id, &located.record);
         let mut open = self.catalog.open_located(located)?;
         let mut metadata = open.file.metadata().at(&path)?;
@@ -238,7 +239,8 @@ impl Verifier {
         if metadata.len() != size_bytes {
             return Err(StoreError::Damaged(*id));
         }
-        let (stamp, pieces) = (Stamp::of(&metadata), Pieces::new(size_bytes));
+        let stamp = Stamp::of(&metadata);
+        let pieces = Pieces::new(size_bytes);
         let is_reliable = has_reliable_stamp(&open.file, &metadata);
         let progress = self.progress(id, &open, stamp)?;
         let wanted = pieces.covering(range.start.min(size_bytes)..range.end.min(size_bytes));
@@ -411,7 +413,9 @@ impl Verifier {
         if self.rebuilding_outboard.swap(true, Relaxed) {
             return;
         }
-        let (verifier, id, located) = (self.clone(), *id, *located);
+        let verifier = self.clone();
+        let id = *id;
+        let located = *located;
         let rebuild = move || {
             let rebuilt = match verifier.catalog.outboard(&id) {
                 Err(StoreError::Damaged(_)) if located.file == id => verifier.scrub_with_bases(&located),
@@ -453,15 +457,18 @@ mod tests {
 
     #[test]
     fn saving_a_file_replaces_its_silently_damaged_spare_copy() {
-        let ((_dir, store), id) = (silently_damaged(b"content"), BlobId::of(b"content"));
+        let (_dir, store) = silently_damaged(b"content");
+        let id = BlobId::of(b"content");
         store.0.spares.set_spare(&id, true).expect("metadata");
         assert!(!store.ingest_expected(&mut &b"content"[..], id).expect("free space").known);
     }
 
     #[test]
     fn a_silently_damaged_base_fails_the_verification_of_its_chain() {
-        let ((_dir, store), base) = (silently_damaged(b"base"), BlobId::of(b"base"));
-        let (delta, version) = (BlobId::of(b"delta"), BlobId::of(b"image"));
+        let (_dir, store) = silently_damaged(b"base");
+        let base = BlobId::of(b"base");
+        let delta = BlobId::of(b"delta");
+        let version = BlobId::of(b"image");
         store.ingest_expected(&mut &b"delta"[..], delta).expect("free space");
         store.pin_chain(base, &[(delta, version)], Some(crate::Owner::Pin)).expect("complete");
         let result = store.0.verifier.verify_chain(version, &mut HashSet::new(), &ScanControl::default());

@@ -66,7 +66,9 @@ impl Volumes {
         metadata_db: &MetadataDb,
     ) -> Result<(Self, RecoveryPlan), StoreError> {
         let home = Arc::new(home);
-        let (mut all, mut listed, mut last_runs) = (vec![home.clone()], Vec::new(), vec![(HOME, last_run)]);
+        let mut all = vec![home.clone()];
+        let mut listed = Vec::new();
+        let mut last_runs = vec![(HOME, last_run)];
         for root in &options.content_dirs {
             if root == home.dir.root() {
                 listed.push(home.clone());
@@ -219,13 +221,14 @@ impl Volumes {
     /// Returns the usage of each configured content directory, including failed ones.
     pub fn usage(&self) -> Vec<DiskUsage> {
         let usage = |volume: &Arc<Volume>| {
-            let (dir, space) = (volume.dir.root().to_owned(), &volume.space);
+            let dir = volume.dir.root().to_owned();
+            let space = &volume.space;
             let failure = volume.failure().map(str::to_owned);
             if failure.is_some() {
                 return DiskUsage { dir, used_bytes: 0, free_bytes: 0, failure, refusal: None };
             }
-            let (used_bytes, free_bytes) =
-                (space.used_bytes.load(Relaxed), space.free_and_total_bytes().map_or(0, |(free, _)| free));
+            let used_bytes = space.used_bytes.load(Relaxed);
+            let free_bytes = space.free_and_total_bytes().map_or(0, |(free, _)| free);
             DiskUsage { dir, used_bytes, free_bytes, failure, refusal: volume.recent_write_error() }
         };
         self.content_volumes.iter().map(usage).collect()

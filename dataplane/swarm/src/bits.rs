@@ -174,7 +174,8 @@ impl Bits {
                 & other.words()[word_index]
                 & !excluded.get(word_index).copied().unwrap_or(0)
         };
-        let (begin, end) = ((from / 64) as usize, self.words().len().min(other.words().len()));
+        let begin = (from / 64) as usize;
+        let end = self.words().len().min(other.words().len());
         let first_index =
             |word_index: usize, word: u64| word_index as u64 * 64 + u64::from(word.trailing_zeros());
         if begin >= end {
@@ -185,7 +186,8 @@ impl Bits {
             return Some(first_index(begin, first));
         }
         // Most blocks have no match, so test a whole block with a single branch first.
-        let (own_words, other_words) = (&self.words()[..end], &other.words()[..end]);
+        let own_words = &self.words()[..end];
+        let other_words = &other.words()[..end];
         let mut from = begin + 1;
         while from < end {
             work::step();
@@ -282,7 +284,9 @@ mod tests {
                 sets[at].iter().for_each(|&index| { bits.insert(index); });
                 bits
             };
-            let (one, other, without) = (of(0), of(1), of(2));
+            let one = of(0);
+            let other = of(1);
+            let without = of(2);
             let both = |index: &u64| one.contains(*index) && other.contains(*index);
             prop_assert_eq!(one.next_common(&other, None, from), (from..len).find(both));
             let rest = (from..len).find(|index| both(index) && !without.contains(*index));

@@ -109,7 +109,8 @@ impl BlobTable {
 
     pub(crate) fn raise_priority(&mut self, slot: BlobSlot, priority: u8, sources: &mut SourceTable) {
         let Some(blob) = self.get_mut(slot) else { return };
-        let (old, new) = (blob.sort_key, priority_bits(priority) | blob.sort_key & u64::MAX >> 8);
+        let old = blob.sort_key;
+        let new = priority_bits(priority) | blob.sort_key & u64::MAX >> 8;
         if new >= old {
             return;
         }

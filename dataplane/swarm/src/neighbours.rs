@@ -58,7 +58,8 @@ pub fn neighbours(
         return (Gateways::ALL, candidates.iter().map(|candidate| candidate.node).collect());
     }
     // The directory uses the same weights, and returns the highest-ranked nodes to every requester.
-    let (topic, local_key) = (blob_number(topic), node_key(local_node));
+    let topic = blob_number(topic);
+    let local_key = node_key(local_node);
     let top_ranked =
         |pool: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
             let mut scored: Vec<_> =
@@ -74,7 +75,8 @@ pub fn neighbours(
         top_ranked(&mut candidates.iter().filter(is_in_zone), RANDOM_NEIGHBOURS, mix(local_key ^ mix(round)));
     // If there are many seeds, their load need not be limited.
     let all_are_gateways = seed_count * 4 >= candidates.len() || gateways.len() < GATEWAYS_PER_ZONE;
-    let (local_weight, last) = (weight(topic, local_key), gateways.last().map_or(0, |last| last.0));
+    let local_weight = weight(topic, local_key);
+    let last = gateways.last().map_or(0, |last| last.0);
     if !all_are_gateways && local_weight < last {
         return (Gateways { topic, min_weight: last }, random.into_iter().map(|(_, node)| node).collect());
     }

@@ -217,7 +217,8 @@ impl Picker {
             return None;
         }
         let has_pullers = blob.has_pullers();
-        let (mut from, mut skipped) = (blob.cursor, 0);
+        let mut from = blob.cursor;
+        let mut skipped = 0;
         while skipped <= MAX_SKIPPED {
             let holder = blob.holder(source)?;
             let index = match (blob.unrequested.len(), &holder.map) {

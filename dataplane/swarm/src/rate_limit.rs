@@ -93,7 +93,8 @@ mod tests {
         for step_us in [7, 1_000, 25_000, 400_000] {
             let rate = 10 * PIECE_BYTES;
             let mut limiter = RateLimiter::new(Rates { total: 0, by_priority: [rate, 0, 0] });
-            let (background, normal) = (255 << 56, 254 << 56);
+            let background = 255 << 56;
+            let normal = 254 << 56;
             let mut requested = 0;
             for now in (0..=10_000_000).step_by(step_us) {
                 limiter.refill(now);

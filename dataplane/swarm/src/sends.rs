@@ -131,8 +131,8 @@ impl Sends {
     ) -> Option<Sending> {
         self.prune(now);
         let PieceRequest { peer, index, .. } = request;
-        let (blob, reader) =
-            (self.blobs.entry(request.blob).or_default(), self.readers.entry(peer).or_default());
+        let blob = self.blobs.entry(request.blob).or_default();
+        let reader = self.readers.entry(peer).or_default();
         if now.saturating_sub(std::mem::replace(&mut reader.used_us, now)) >= MAX_HOLD_US {
             (reader.waiting_since_us, reader.held_since_us) = (None, None);
         }
@@ -252,7 +252,9 @@ mod tests {
     fn simulate(readers: u8, is_remote: bool, piece_us: impl Fn(u64) -> u64) -> (u64, Vec<u64>) {
         const STEP_US: u64 = 20_000;
         const STEPS: u64 = 3000;
-        let (mut sends, mut pieces, mut total) = (Sends::default(), vec![0; readers.into()], 0);
+        let mut sends = Sends::default();
+        let mut pieces = vec![0; readers.into()];
+        let mut total = 0;
         let mut running: Vec<(Sending, f64)> = Vec::new();
         for step in 0..STEPS {
             for peer in 0..readers {
@@ -307,7 +309,8 @@ mod tests {
     fn memory_does_not_grow_with_the_number_of_blobs() {
         let mut sends = Sends::default();
         for number in 0..20_000u64 {
-            let (now, blob) = (number * 100_000, BlobId::of(&number.to_le_bytes()));
+            let now = number * 100_000;
+            let blob = BlobId::of(&number.to_le_bytes());
             let send = sends.begin(now, PieceRequest { blob, ..request(1, 0) }, near).unwrap();
             sends.end(now, send);
         }

@@ -115,7 +115,8 @@ impl Entry {
         picker: &Picker,
     ) -> bool {
         let (Some(holder), Some(source)) = (blob.holder(source), sources.get(source)) else { return false };
-        let (index, waited_us) = (self.index, now.saturating_sub(self.since_us));
+        let index = self.index;
+        let waited_us = now.saturating_sub(self.since_us);
         let was_corrupt = blob.corruption.items(&source.node).contains(&index);
         if !holder.can_serve(now, blob.size, index) || blob.maybe_hole(index) || was_corrupt {
             return false;

@@ -49,15 +49,18 @@ pub(crate) fn copy(crc: u32, dst: &mut [u8], src: &[u8]) -> u32 {
     static ZEROS: OnceLock<[ShiftTable; 3]> = OnceLock::new();
     assert_eq!(dst.len(), src.len(), "dst must be as long as src");
     let zeros = ZEROS.get_or_init(|| CHAINS.map(|len| ShiftTable::of(len)));
-    let (mut dst, mut src) = (dst, src);
+    let mut dst = dst;
+    let mut src = src;
     let mut state = u64::from(!crc);
     for (len, zeros) in CHAINS.into_iter().zip(zeros) {
         while src.len() >= 3 * len {
             let (to, dst_rest) = dst.split_at_mut(3 * len);
             let (from, src_rest) = src.split_at(3 * len);
             (dst, src) = (dst_rest, src_rest);
-            let (mut second, mut third) = (0, 0);
-            let (to, from) = (to.as_mut_ptr(), from.as_ptr());
+            let mut second = 0;
+            let mut third = 0;
+            let to = to.as_mut_ptr();
+            let from = from.as_ptr();
             for line in (0..len).step_by(LINE) {
                 for chain in 0..3 {
                     // A prefetch beyond the end is harmless.

@@ -69,7 +69,8 @@ impl GroupCoder for Avx2 {
                 }
                 return words;
             }
-            let (mut rows, mut codes) = (table.rows, [_mm256_setzero_si256(); 2]);
+            let mut rows = table.rows;
+            let mut codes = [_mm256_setzero_si256(); 2];
             while rows != 0 {
                 let row = rows.trailing_zeros() as usize;
                 codes[0] = _mm256_or_si256(codes[0], look_up(&table.codes, row, lower));

@@ -22,8 +22,8 @@ impl GroupCoder for Avx512 {
         unsafe {
             let symbols = transmute::<Group, __m512i>(*group);
             let [a, b, c, d] = transmute::<[u8; 256], [__m512i; 4]>(table.codes);
-            let (lower, upper) =
-                (_mm512_permutex2var_epi8(a, symbols, b), _mm512_permutex2var_epi8(c, symbols, d));
+            let lower = _mm512_permutex2var_epi8(a, symbols, b);
+            let upper = _mm512_permutex2var_epi8(c, symbols, d);
             let codes = _mm512_mask_blend_epi8(_mm512_movepi8_mask(symbols), lower, upper);
             let mut words = [0; BITS];
             for (bit, word) in words.iter_mut().enumerate() {

@@ -87,7 +87,8 @@ impl FloatCoder {
     /// Fills `plain`. Returns `None` if `coded` is malformed, or has too few or too many bytes.
     pub(crate) fn decode(&mut self, mut coded: &[u8], plain: &mut [u8]) -> Option<()> {
         let &[width @ (2 | 4), phase] = coded.split_off(..2)? else { return None };
-        let (width, phase) = (usize::from(width), usize::from(phase));
+        let width = usize::from(width);
+        let phase = usize::from(phase);
         let (head, rest) = plain.split_at_mut_checked(phase).filter(|_| phase < width)?;
         let (values, tail) = rest.split_at_mut(rest.len() - rest.len() % width);
         head.copy_from_slice(coded.split_off(..phase)?);
@@ -157,7 +158,8 @@ fn decode_plane<'plane, 'coded: 'plane>(
     let mut remaining = len;
     for entry in tiers.iter_mut() {
         let &[bits, low, high] = coded.split_off(..3)? else { return None };
-        let (bits, escape_count) = (usize::from(bits), usize::from(u16::from_le_bytes([low, high])));
+        let bits = usize::from(bits);
+        let escape_count = usize::from(u16::from_le_bytes([low, high]));
         if !(1..=MAX_BITS).contains(&bits) || escape_count > remaining {
             return None;
         }

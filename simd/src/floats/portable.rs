@@ -12,7 +12,8 @@ const GATHER: u64 = 0x0102_0408_1020_4080;
 
 /// For each byte, a word with its bit `i` as byte `i`.
 static SPREAD: [u64; 256] = {
-    let (mut table, mut byte) = ([0; 256], 1);
+    let mut table = [0; 256];
+    let mut byte = 1;
     while byte < 256 {
         table[byte] = table[byte >> 1] << 8 | (byte & 1) as u64;
         byte += 1;

@@ -5,9 +5,11 @@ pub(super) static COMPRESS: [[u8; 8]; 256] = shuffles(false);
 pub(super) static EXPAND: [[u8; 8]; 256] = shuffles(true);
 
 const fn shuffles(inverse: bool) -> [[u8; 8]; 256] {
-    let (mut table, mut mask) = ([[0x80; 8]; 256], 0);
+    let mut table = [[0x80; 8]; 256];
+    let mut mask = 0;
     while mask < 256 {
-        let (mut remaining, mut packed): (usize, u32) = (mask, 0);
+        let mut remaining: usize = mask;
+        let mut packed: u32 = 0;
         while remaining != 0 {
             let position = remaining.trailing_zeros();
             let (to, from) = if inverse { (position, packed) } else { (packed, position) };

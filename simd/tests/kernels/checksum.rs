@@ -5,7 +5,8 @@ use crate::support::{bytes, levels};
 use velo_simd::*;
 
 pub fn adler(bytes: &[u8]) -> u32 {
-    let (mut a, mut b) = (1u32, 0u32);
+    let mut a = 1u32;
+    let mut b = 0u32;
     for &byte in bytes {
         a = (a + u32::from(byte)) % 65_521;
         b = (b + a) % 65_521;
@@ -14,7 +15,8 @@ pub fn adler(bytes: &[u8]) -> u32 {
 }
 
 pub fn fletcher(bytes: &[u8]) -> u32 {
-    let (mut a, mut b) = (0u32, 0u32);
+    let mut a = 0u32;
+    let mut b = 0u32;
     for pair in bytes.chunks(2) {
         a = (a + u32::from(pair[0]) + 256 * u32::from(pair.get(1).copied().unwrap_or(0))) % 65_535;
         b = (b + a) % 65_535;
@@ -82,7 +84,8 @@ fn sums_at_every_length_alignment_and_level() {
 fn crc32c_and_the_fused_copy_match_the_definition() {
     // The longest inputs use non-temporal stores.
     let max_bytes = (4 << 20) + 4109;
-    let (mut from, mut to) = (Guarded::new(max_bytes), Guarded::new(max_bytes));
+    let mut from = Guarded::new(max_bytes);
+    let mut to = Guarded::new(max_bytes);
     for len in (0..=300).chain([
         383,
         384,
@@ -100,7 +103,8 @@ fn crc32c_and_the_fused_copy_match_the_definition() {
         max_bytes,
     ]) {
         let content = bytes(len as u64, len);
-        let (src, dst) = (from.tail(len), to.tail(len));
+        let src = from.tail(len);
+        let dst = to.tail(len);
         src.copy_from_slice(&content);
         dst.fill(0);
         let expected = bit_by_bit(&content);

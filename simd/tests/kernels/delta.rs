@@ -73,14 +73,18 @@ pub fn other(a: &[u8], seed: u64) -> Vec<u8> {
 
 #[test]
 fn every_short_length_at_every_alignment() {
-    let (mut to, mut one, mut two) = (Guarded::new(8192), Guarded::new(8192), Guarded::new(8192));
+    let mut to = Guarded::new(8192);
+    let mut one = Guarded::new(8192);
+    let mut two = Guarded::new(8192);
     for kernels in levels() {
         for len in 0..=300 {
             let a = bytes(len as u64, len);
             let b = other(&a, len as u64 + 7);
             for shift in 0..64 {
                 // Each buffer takes each alignment in turn, and each ends at its guard in turn.
-                let (d, x, y) = (shift, (shift * 5) % 64, (shift * 11 + 3) % 64);
+                let d = shift;
+                let x = (shift * 5) % 64;
+                let y = (shift * 11 + 3) % 64;
                 let dst = &mut to.tail(len + d)[..len];
                 let source = &mut one.tail(len + x)[..len];
                 source.copy_from_slice(&a);
@@ -96,8 +100,9 @@ fn every_short_length_at_every_alignment() {
 fn long_buffers_before_and_behind_guards() {
     // The longest inputs use non-temporal stores.
     let max_bytes = (4 << 20) + 4096 + 17;
-    let (mut to, mut one, mut two) =
-        (Guarded::new(max_bytes), Guarded::new(max_bytes), Guarded::new(max_bytes));
+    let mut to = Guarded::new(max_bytes);
+    let mut one = Guarded::new(max_bytes);
+    let mut two = Guarded::new(max_bytes);
     for kernels in levels() {
         for len in [1000, 4095, 4096, 4097, 65_536, 262_144 + 100, 300_000, 4 << 20, max_bytes] {
             let a = bytes(len as u64, len);

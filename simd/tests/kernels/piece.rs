@@ -87,7 +87,8 @@ fn any_distribution_and_length_round_trips() {
     let mut float_pieces = 0;
     for seed in 0..200 {
         let len = if seed % 10 == 0 { (128 << 10) - 4 + seed / 10 } else { 4090 + seed * 37 };
-        let (alphabet, mut plain) = (bytes(!seed as u64, 1 + seed % 90), bytes(seed as u64, len));
+        let alphabet = bytes(!seed as u64, 1 + seed % 90);
+        let mut plain = bytes(seed as u64, len);
         for byte in plain.iter_mut().step_by(1 << (seed % 3)) {
             *byte = alphabet[(usize::from(*byte).pow(2) * alphabet.len()) >> 16];
         }
@@ -122,9 +123,12 @@ fn the_golden_piece_decodes() {
 #[test]
 fn malformed_pieces_are_rejected_within_their_memory() {
     let len = 4201;
-    let (mut input, mut output, mut coders) = (Guarded::new(len), Guarded::new(len + 1), coders());
+    let mut input = Guarded::new(len);
+    let mut output = Guarded::new(len + 1);
+    let mut coders = coders();
     let mut decode = |coded: &[u8], len| {
-        let (input, output) = (input.tail(coded.len()), output.tail(len));
+        let input = input.tail(coded.len());
+        let output = output.tail(len);
         input.copy_from_slice(coded);
         let results: Vec<_> =
             coders.iter_mut().map(|coder| coder.decode(input, output).map(|()| output.to_vec())).collect();

@@ -35,7 +35,8 @@ fn zeros_are_found_at_every_length_and_alignment() {
 
 #[test]
 fn differences_are_found_at_both_ends() {
-    let (mut one, mut two) = (Guarded::new(4096), Guarded::new(4096));
+    let mut one = Guarded::new(4096);
+    let mut two = Guarded::new(4096);
     for kernels in levels() {
         for len in 0..=300 {
             let content = bytes(len as u64, len);

@@ -137,7 +137,8 @@ fn token(node: &Node, expires: Duration, uses: u32) -> anyhow::Result<()> {
 
 /// Joins a cluster, or tells a member where its cluster is. Returns the message for the user.
 pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
-    let (paths, token) = (node.paths(), token.parse::<Token>());
+    let paths = node.paths();
+    let token = token.parse::<Token>();
     let address = &HostPort::complete(address);
     let parse_address = || {
         address.parse::<HostPort>().map_err(|_| {

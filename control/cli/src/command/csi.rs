@@ -41,8 +41,8 @@ pub struct Csi {
 impl Csi {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         velo_config::logging::start("velo-csi", &node.config.log).map_err(anyhow::Error::msg)?;
-        let (endpoint, registry) =
-            (std::path::absolute(&self.endpoint)?, std::path::absolute(&self.registry)?);
+        let endpoint = std::path::absolute(&self.endpoint)?;
+        let registry = std::path::absolute(&self.registry)?;
         let context = || format!("cannot keep the state of volumes beside {}", endpoint.display());
         let records = Records::open(endpoint.with_extension("volumes")).with_context(context)?;
         records.prune().with_context(context)?;

@@ -143,7 +143,8 @@ impl ProjectOptions {
             checksum: self.checksum,
             takeover_timeout: self.takeover_after,
         };
-        let (pool, cluster) = (self.pool.open()?, NodeCluster::new(node, Interrupt::catch()?));
+        let pool = self.pool.open()?;
+        let cluster = NodeCluster::new(node, Interrupt::catch()?);
         let summaries = action(&Project::open(&self.dir, &cluster, &pool, &options)?)?;
         for summary in summaries.iter().filter(|summary| !summary.written.messages.is_empty()) {
             node.output.note(&summary.written.messages);
@@ -151,7 +152,8 @@ impl ProjectOptions {
         for reason in summaries.iter().filter_map(|summary| summary.written.copy_reason.as_ref()) {
             node.output.note(format!("packages were copied, because {reason}"));
         }
-        let (received_bytes, seconds) = (cluster.received_bytes(), started.elapsed().as_secs_f64());
+        let received_bytes = cluster.received_bytes();
+        let seconds = started.elapsed().as_secs_f64();
         let result = json!({ "ok": true, "environments": summaries, "received_bytes": received_bytes, "seconds": seconds });
         node.output.result(&result, || {
             let lines: Vec<_> = summaries.iter().map(describe).collect();
@@ -190,7 +192,8 @@ impl Prune {
         node.output.result(&result, || {
             let names =
                 if self.names { format!(" and {}", count(removed_names, "name")) } else { String::new() };
-            let (trees, freed) = (count(pruned.removed, "tree"), output::bytes(pruned.freed_bytes));
+            let trees = count(pruned.removed, "tree");
+            let freed = output::bytes(pruned.freed_bytes);
             format!("Removed {trees}{names}: {freed} freed, {} in use.", count(pruned.kept, "tree"))
         })
     }

@@ -211,7 +211,8 @@ impl Get {
                 progress,
             );
         }
-        let (mut resolved_id, mut skipped_files) = (None, Vec::new());
+        let mut resolved_id = None;
+        let mut skipped_files = Vec::new();
         let mut keep = self.keep(node);
         let mut downloads = get::Downloads::new(&dest, &request, keep);
         let mut import_root = None;
@@ -241,7 +242,8 @@ impl Get {
                 request.delete = false;
             }
         }
-        let (imported, import_seconds) = (resolved_id, started.elapsed().as_secs_f64());
+        let imported = resolved_id;
+        let import_seconds = started.elapsed().as_secs_f64();
         if resolved_id.is_none() && !request.filter.is_empty() {
             resolved_id = Some(resolve_part(node, &self.what, &request.filter)?);
         }
@@ -312,7 +314,8 @@ impl Get {
         interrupt: &Interrupt,
         mut progress: Progress,
     ) -> anyhow::Result<()> {
-        let (mut request, started) = (self.request(), Instant::now());
+        let mut request = self.request();
+        let started = Instant::now();
         let (id, skipped_files) = match import::is_url(&self.what) {
             true if self.what.starts_with(get::commit::SCHEME) => {
                 return Err(Failure::usage(
@@ -400,7 +403,8 @@ impl Get {
 /// Returns the text of the result, and notes what else the destination has.
 fn describe(node: &Node, dest: &Path, done: &get::Summary) -> String {
     if !done.extra_paths.is_empty() {
-        let (dest, paths) = (dest.display(), get::list_paths(done.extra_paths.iter().cloned()));
+        let dest = dest.display();
+        let paths = get::list_paths(done.extra_paths.iter().cloned());
         node.output.note(format!(
             "{dest} also has files that are not in this version (--delete removes them): {paths}"
         ));

@@ -100,7 +100,8 @@ impl Kubernetes {
 impl Member {
     fn run(self, node: &Node, api: Api) -> anyhow::Result<()> {
         node.paths().check_format()?;
-        let (mut node, interrupt) = (node.clone(), Interrupt::catch()?);
+        let mut node = node.clone();
+        let interrupt = Interrupt::catch()?;
         let placement = match &self {
             Self::Authority { placement, agent } => {
                 agent.prepare(&node, &api, &interrupt);

@@ -46,7 +46,8 @@ impl Login {
         let token = token.ok_or_else(|| {
             Failure::usage("this is not an access token: create one with `velo token create`")
         })?;
-        let (path, url) = (login::store(&server)?, &server.url);
+        let path = login::store(&server)?;
+        let url = &server.url;
         if node.paths().run_dir().exists() {
             node.output.note(format!("This host has its own node, so commands use the login only with --server {url} or VELO_SERVER."));
         }

@@ -271,8 +271,9 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
         if local.is_none() && !pinned && !delta {
             continue; // The content is only on other nodes.
         }
-        let (mut bytes, mut entries, mut complete) =
-            (local.as_ref().and_then(|stat| stat.size_bytes), 1, local.is_some());
+        let mut bytes = local.as_ref().and_then(|stat| stat.size_bytes);
+        let mut entries = 1;
+        let mut complete = local.is_some();
         // A tree that is pinned and damaged is still listed.
         let table = (id.kind == ObjectKind::Tree).then(|| get::table(&mut velod, id).ok()).flatten();
         let mut is_in_place = local.as_ref().is_some_and(get::is_in_place);
@@ -377,7 +378,8 @@ pub fn list_all_blobs(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobSta
 
 fn list_object(node: &Node, content: &str, path: &str) -> anyhow::Result<()> {
     let id = node.resolve(content)?;
-    let (priority, interrupt) = (Priority::Interactive, &Interrupt::catch()?);
+    let priority = Priority::Interactive;
+    let interrupt = &Interrupt::catch()?;
     let limits = Limits { priority, interrupt, timeout: job::SOURCE_TIMEOUT };
     let download = node.remote.as_ref().map(|server| Download::new(server.client(), limits));
     if id.kind == ObjectKind::Blob {

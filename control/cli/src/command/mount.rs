@@ -147,7 +147,8 @@ impl Mount {
         let (served, summary) = self.mount(node, &interrupt)?;
         let text = || {
             let dir = self.dir.display();
-            let (entries, bytes) = (output::count(summary.entries, "file"), output::bytes(summary.bytes));
+            let entries = output::count(summary.entries, "file");
+            let bytes = output::bytes(summary.bytes);
             format!("{dir}: {entries}, {bytes}; end with Ctrl-C or `umount {dir}`")
         };
         node.output.announce(&summary, text)?;
@@ -217,7 +218,8 @@ impl Mount {
                 }
             }
         };
-        let (socket, store) = (node.paths().socket(), node.paths().store_dir());
+        let socket = node.paths().socket();
+        let store = node.paths().store_dir();
         let control = Arc::new(ControlClient::new(node, id));
         let mounted =
             velo_mount::take_over(&self.dir, subject, (&socket, &store), control, &options, &handover)?;
@@ -281,7 +283,8 @@ impl Mount {
         let options = self.options(&mut velod, id)?;
         drop(progress);
         velo_copy::mount::start_logging(node)?;
-        let (socket, store) = (node.paths().socket(), node.paths().store_dir());
+        let socket = node.paths().socket();
+        let store = node.paths().store_dir();
         let control = Arc::new(ControlClient::new(node, id));
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;
         let summary = Summary {

@@ -57,7 +57,8 @@ enum Runtime {
 impl Oci {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let Self::Setup(setup) = self;
-        let (changes, is_applied) = (setup.plan(node)?, setup.write || setup.undo);
+        let changes = setup.plan(node)?;
+        let is_applied = setup.write || setup.undo;
         for change in changes.iter().filter(|_| is_applied) {
             change.apply().with_context(|| format!("cannot change {}", change.path.display()))?;
         }

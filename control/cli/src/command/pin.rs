@@ -41,7 +41,8 @@ impl Pin {
         // A job for local content ends at once.
         if node.control().is_ok() {
             let mut progress = Progress::begin(&node.output, "getting", 0);
-            let (priority, interrupt) = (Priority::Normal, &Interrupt::catch()?);
+            let priority = Priority::Normal;
+            let interrupt = &Interrupt::catch()?;
             let limits = Limits { priority, interrupt, timeout: job::SOURCE_TIMEOUT };
             if vm::is_stored_as_delta(node, id)? {
                 vm::pin(node, id.blob, Owner::Pin, limits, &mut progress)?;

@@ -32,7 +32,8 @@ pub struct Prune {
 
 impl Prune {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let (mut velod, control) = (node.velod()?, node.control()?);
+        let mut velod = node.velod()?;
+        let control = node.control()?;
         let mut links = vm::list_deltas(&control)?;
         let absent =
             BTreeSet::from_iter(get::missing_blobs(&mut velod, links.iter().map(|link| link.delta))?);
@@ -54,7 +55,8 @@ impl Prune {
 }
 
 fn format_result(pruned: &Pruned) -> String {
-    let (files, freed) = (output::count(pruned.blobs, "file"), output::bytes(pruned.bytes));
+    let files = output::count(pruned.blobs, "file");
+    let freed = output::bytes(pruned.bytes);
     let mut text = match (pruned.blobs, pruned.dry_run) {
         (0, _) => "Nothing to remove.\n".to_owned(),
         (_, true) => {

@@ -204,7 +204,8 @@ impl Put {
         }
         let seconds = started.elapsed().as_secs_f64();
 
-        let (mut origin, mut name) = (None, None);
+        let mut origin = None;
+        let mut name = None;
         if self.origin {
             progress.phase("to origin");
             let put = OriginPut { id: summary.id.to_string() };

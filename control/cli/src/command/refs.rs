@@ -177,7 +177,8 @@ fn explain_absence(control: &Control, name: &str, error: anyhow::Error) -> anyho
     let losers =
         names.iter().filter(|view| view.name == name).flat_map(|view| &view.conflicts).map(format_loser);
     let last = history_with_authors(control, name).ok().and_then(|history| {
-        let (date, last) = (output::date(history.removed_ms?), history.versions.into_iter().next()?);
+        let date = output::date(history.removed_ms?);
+        let last = history.versions.into_iter().next()?;
         let author = history.removed_by.first().map_or_else(String::new, |who| format!(", when {who} removed it,"));
         Some(format!(
             "Until {date} UTC{author} it referred to {} (version {}): `velo ref rollback {name}` restores that.",
@@ -199,7 +200,8 @@ pub(super) fn format_refs(refs: &[RefView], prefix: &str) -> String {
         return "There are no names yet: `velo put PATH --name NAME` and `velo ref set` create them.".into();
     }
     let row = |view: &RefView| {
-        let (version, date) = (view.version.to_string(), output::date(view.updated_ms));
+        let version = view.version.to_string();
+        let date = output::date(view.updated_ms);
         vec![view.name.clone(), output::id(&view.id), version, date]
     };
     let rows: Vec<Vec<String>> = refs.iter().map(row).collect();
@@ -223,8 +225,9 @@ fn format_history(view: &RefView, gone: &[u64]) -> String {
     text.push_str(&format!("Node {} made the last change.\n", node_label(&view.writer_name, &view.writer)));
     text.extend(view.conflicts.iter().map(|loser| format_loser(loser) + "\n"));
     if let Some(conflict) = view.lost_to_this.as_ref().filter(|_| view.conflicts.is_empty()) {
-        let (writer, date, id) =
-            (short_node_id(&conflict.writer), output::date(conflict.created_ms), output::id(&conflict.id));
+        let writer = short_node_id(&conflict.writer);
+        let date = output::date(conflict.created_ms);
+        let id = output::id(&conflict.id);
         text.push_str(&format!(
             "Node {writer} also created this name, on {date} UTC, for {id}. The older name won.\n"
         ));

@@ -223,7 +223,8 @@ fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String>
     let kind = if peers.iter().any(|peer| peer.ephemeral) { "permanent node" } else { "node" };
     let available = output::count(available as u64, kind);
     let copies = u64::from(copies);
-    let (need, nodes) = (output::agree(copies, "needs", "need"), output::count(copies, "node"));
+    let need = output::agree(copies, "needs", "need");
+    let nodes = output::count(copies, "node");
     let copies = output::count(copies, "copy");
     Some(format!(
         "{copies} {need} {nodes}, but {scope} has only {available}: Velo creates the others when more nodes join"
@@ -309,8 +310,8 @@ fn format_policies(views: &[ReplicationView], names: &HashMap<String, String>) -
         let state = match (view.present, view.left_ms) {
             (None, _) => "not checked yet".to_owned(),
             (_, Some(remaining)) if view.moving > 0 => {
-                let (bytes, remaining) =
-                    (output::bytes(view.left_bytes), output::duration(remaining.div_ceil(1000)));
+                let bytes = output::bytes(view.left_bytes);
+                let remaining = output::duration(remaining.div_ceil(1000));
                 format!("copying {}, {bytes} and about {remaining} left", view.moving)
             }
             _ if view.moving > 0 => {

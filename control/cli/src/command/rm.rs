@@ -233,7 +233,8 @@ impl Removed {
             let owners = self.kept_by.join(", ");
             return format!("{} stays on this node for its other owners: {owners}.\n", output::id(&self.id));
         }
-        let (blobs, bytes) = (output::count(self.blobs, "file"), output::bytes(self.bytes));
+        let blobs = output::count(self.blobs, "file");
+        let bytes = output::bytes(self.bytes);
         let mut text = format!("Removed {} from this node: {bytes} freed ({blobs}).\n", output::id(&self.id));
         if self.kept_blobs > 0 {
             let kept = output::count(self.kept_blobs, "file");

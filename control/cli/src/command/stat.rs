@@ -98,7 +98,8 @@ impl ObjectInfo {
         let local = velod.stat_one(id.blob)?;
         let root_complete = local.as_ref().is_some_and(|stat| stat.complete);
         let pinned = velod.pins()?.contains(&id) || local.as_ref().is_some_and(|stat| stat.pinned);
-        let (mut tree, mut complete) = (None, root_complete);
+        let mut tree = None;
+        let mut complete = root_complete;
         if id.kind == ObjectKind::Tree && root_complete {
             let table = get::table(&mut velod, id)?;
             let blobs: Vec<BlobId> =
@@ -132,7 +133,9 @@ impl ObjectInfo {
             timeout: Duration::ZERO,
         };
         let tree = has_table.then(|| Download::new(server.client(), limits).table(id).ok()).flatten();
-        let (local, locations, node_id) = (None, Vec::new(), None);
+        let local = None;
+        let locations = Vec::new();
+        let node_id = None;
         Ok(Self { id, local, complete: false, pinned: false, tree, locations, remote: Some(remote), node_id })
     }
 
@@ -147,8 +150,8 @@ impl ObjectInfo {
     fn text(&self) -> String {
         let mut text = format!("{}\n", self.id);
         if let Some(tree) = &self.tree {
-            let (entries, bytes) =
-                (output::count(tree.len() as u64, "file"), output::bytes(tree.total_bytes()));
+            let entries = output::count(tree.len() as u64, "file");
+            let bytes = output::bytes(tree.total_bytes());
             text.push_str(&format!("directory with {entries}, {bytes}\n"));
         } else if let Some(size) = self
             .local

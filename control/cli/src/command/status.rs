@@ -166,7 +166,8 @@ impl Status {
                 "does not answer: `velo up` restarts it, and its log says why it stopped".to_owned(),
             );
         }
-        let (received, sent) = (value("fabric_received_bytes_total"), value("fabric_sent_bytes_total"));
+        let received = value("fabric_received_bytes_total");
+        let sent = value("fabric_sent_bytes_total");
         line("traffic", format!("{} received, {} sent", output::bytes(received), output::bytes(sent)));
         for fabric in velo_config::Fabric::ALL {
             let [received, sent] = ["received", "sent"].map(|direction| {
@@ -192,7 +193,8 @@ impl Status {
         let active = jobs.iter().filter(|job| job.state.is_active());
         for job in active.filter(|job| listed.insert(&job.roots)) {
             let contents: Vec<String> = job.roots.iter().map(|id| names.content(id)).collect();
-            let (done, total) = (output::bytes(job.done_bytes), output::bytes(job.total_bytes));
+            let done = output::bytes(job.done_bytes);
+            let total = output::bytes(job.total_bytes);
             let state = match job.state {
                 JobPhase::Waiting => "waiting for a node that has the rest".to_owned(),
                 _ => format!("from {}", output::count(job.sources.len() as u64, "node")),

@@ -156,7 +156,8 @@ impl Token {
             Self::Keys => {
                 let token = velo_context::login::parse_token(&crate::prompt::access_token()?)?;
                 let secret = Secret::find(&token).context("this is no access token")?;
-                let (access_key, secret_key) = (secret.id().access_key(), secret.verifier().s3_secret_key());
+                let access_key = secret.id().access_key();
+                let secret_key = secret.verifier().s3_secret_key();
                 let result = json!({ "ok": true, "s3_access_key": access_key, "s3_secret_key": secret_key });
                 node.output.result(&result, || {
                     format!("AWS_ACCESS_KEY_ID={access_key}\nAWS_SECRET_ACCESS_KEY={secret_key}")

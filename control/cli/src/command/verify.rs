@@ -45,7 +45,8 @@ impl Verify {
             (files, _) => Some(format!("{} damaged", output::count(files, "file"))),
         };
         node.output.result_with_status(&result, reason.map(|reason| (INTEGRITY, reason)), || {
-            let (blobs, bytes) = (output::count(blobs, "file"), output::bytes(bytes));
+            let blobs = output::count(blobs, "file");
+            let bytes = output::bytes(bytes);
             let mut text = format!("Checked {blobs}, {bytes} in {}: ", output::seconds(seconds));
             if damaged.is_empty() {
                 text.push_str("no damage.");
@@ -95,7 +96,8 @@ fn verify(
     interrupt: &Interrupt,
     progress: &mut Progress,
 ) -> anyhow::Result<(u64, u64, Vec<BlobId>)> {
-    let (socket, interrupted) = (node.paths().socket(), interrupt.clone());
+    let socket = node.paths().socket();
+    let interrupted = interrupt.clone();
     let (sender, receiver) = channel();
     let verifying = std::thread::spawn(move || {
         job::verify(&socket, &interrupted, |bytes, total| {

@@ -149,7 +149,8 @@ impl Vm {
             Self::Put { image, base: Some(base), name, diff, format, options } => {
                 let control = prepare_naming(node, name.as_deref())?;
                 // Use the original's read permissions, because the raw image may be a temporary file.
-                let (path, permissions) = (image.clone(), readers::of(&image));
+                let path = image.clone();
+                let permissions = readers::of(&image);
                 let image = format.to_raw(&image, &interrupt, &mut progress)?;
                 let limits = limits(None);
                 let put = vm::Put {
@@ -185,7 +186,8 @@ impl Vm {
             Self::Put { image, base: None, name, format, .. } => {
                 let control = prepare_naming(node, name.as_deref())?;
                 // Use the original's read permissions, because the raw image may be a temporary file.
-                let (path, permissions) = (image.clone(), readers::of(&image));
+                let path = image.clone();
+                let permissions = readers::of(&image);
                 let image = format.to_raw(&image, &interrupt, &mut progress)?;
                 let owner = Owner::of_put(name.as_deref());
                 let mut velod = node.velod_as(owner.clone())?;
@@ -256,7 +258,9 @@ impl Vm {
             }
             Self::Watch { image, every, name, stop_and_copy, qmp, options } => {
                 prepare_naming(node, Some(&name))?;
-                let (name, qmp, limits) = (name.as_str(), qmp.as_deref(), limits(None));
+                let name = name.as_str();
+                let qmp = qmp.as_deref();
+                let limits = limits(None);
                 vm::Watch { node, options, every, name, stop_and_copy, qmp, limits, progress }.run(&image)
             }
             Self::Serve { what, uffd, lazy } => {

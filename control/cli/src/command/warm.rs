@@ -108,7 +108,8 @@ fn failure(view: &WarmView) -> Option<(u8, String)> {
     let all_same_error =
         errors.len() == view.nodes.len() && errors.iter().all(|error| error.code == first.code);
     let code = if all_same_error { status(&Failure::from_code(&first.code, "")) } else { FAILED };
-    let (failed, total) = (errors.len(), output::count(view.nodes.len() as u64, "node"));
+    let failed = errors.len();
+    let total = output::count(view.nodes.len() as u64, "node");
     Some((code, format!("warming failed on {failed} of {total}: {}", first.message)))
 }
 
@@ -168,7 +169,8 @@ impl Bars {
         if self.print_lines && self.last_line_at.elapsed() >= LINE_INTERVAL {
             self.last_line_at = Instant::now();
             for node in nodes.iter().filter(|node| node.state == JobPhase::Running) {
-                let (done, total) = (output::bytes(node.done_bytes), output::bytes(node.total_bytes));
+                let done = output::bytes(node.done_bytes);
+                let total = output::bytes(node.total_bytes);
                 eprintln!("{}: {done} of {total} {}", node.name, progress_message(node));
             }
         }

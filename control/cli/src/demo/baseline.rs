@@ -47,7 +47,8 @@ pub fn disk_bytes_per_s(dir: &Path, interrupt: &Interrupt) -> anyhow::Result<f64
     let mut random_data = vec![0; 4 << 20];
     blake3::Hasher::new().update(b"velo demo").finalize_xof().fill(&mut random_data);
     let mut file: File = tempfile::tempfile_in(dir).context("cannot write a file to measure the disk")?;
-    let (started, mut written) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut written = 0;
     while written < MAX_WRITE_BYTES && started.elapsed() < MAX_WRITE_TIME {
         interrupt.check()?;
         file.write_all(&random_data)?;

@@ -56,7 +56,8 @@ fn compare_entry(
     if source_metadata.file_type() != copy_metadata.file_type() {
         comparison.record_difference(copy, "the file type differs");
     } else if source_metadata.is_dir() {
-        let (left, right) = (entry_names(source)?, entry_names(copy)?);
+        let left = entry_names(source)?;
+        let right = entry_names(copy)?;
         for name in right.keys().filter(|name| !left.contains_key(*name)) {
             comparison.record_difference(&copy.join(name), "the source does not have it");
         }
@@ -89,8 +90,10 @@ fn is_executable(metadata: &Metadata) -> bool {
 }
 
 fn contents_equal(left: &Path, right: &Path) -> std::io::Result<bool> {
-    let (mut left, mut right) = (File::open(left)?, File::open(right)?);
-    let (mut a, mut b) = (vec![0; 1 << 20], vec![0; 1 << 20]);
+    let mut left = File::open(left)?;
+    let mut right = File::open(right)?;
+    let mut a = vec![0; 1 << 20];
+    let mut b = vec![0; 1 << 20];
     loop {
         let read = left.read(&mut a)?;
         if read == 0 {
@@ -108,7 +111,8 @@ mod tests {
 
     #[test]
     fn every_kind_of_difference_is_found() {
-        let (left, right) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let left = tempfile::tempdir().unwrap();
+        let right = tempfile::tempdir().unwrap();
         for dir in [left.path(), right.path()] {
             std::fs::create_dir(dir.join("d")).unwrap();
             std::fs::write(dir.join("d/same"), b"same").unwrap();

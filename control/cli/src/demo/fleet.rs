@@ -213,7 +213,8 @@ pub fn run_concurrently(
             for ((node, slot), output) in running.iter_mut().zip(&mut outputs) {
                 let Some(child) = slot else { continue };
                 let Some(status) = child.try_wait()? else { continue };
-                let (mut out, mut err) = (String::new(), String::new());
+                let mut out = String::new();
+                let mut err = String::new();
                 // Both outputs fit into the pipe buffer, so reading them after the exit cannot deadlock.
                 if let (Some(stdout), Some(stderr)) = (&mut child.stdout, &mut child.stderr) {
                     stdout.read_to_string(&mut out)?;

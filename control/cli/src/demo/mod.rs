@@ -84,8 +84,8 @@ impl Demo {
         interrupt.check()?;
         let (description, report) = result?;
         let mismatches = report.mismatches();
-        let (files, differ) =
-            (output::count(mismatches, "file"), output::agree(mismatches, "differs", "differ"));
+        let files = output::count(mismatches, "file");
+        let differ = output::agree(mismatches, "differs", "differ");
         let failed = (mismatches > 0).then(|| (FAILED, format!("{files} {differ} from the source")));
         output.result_with_status(&report.json(), failed, || report.text(&description))
     }
@@ -100,7 +100,8 @@ impl Demo {
         let size = measure(&source.path)?;
         let nodes = usize::from(self.nodes);
         check_space(scratch, size.bytes, nodes, self.keep)?;
-        let (files, bytes) = (output::count(size.files, "file"), output::bytes(size.bytes));
+        let files = output::count(size.files, "file");
+        let bytes = output::bytes(size.bytes);
         output.note(format!("source: {}, {files}, {bytes}", source.description));
         output.note(format!("starting {nodes} nodes"));
         let fleet = Fleet::start(nodes, scratch, interrupt)?;
@@ -276,7 +277,8 @@ impl Report {
             text.push_str(&format!("DIFFERS {difference}\n"));
         }
         let nodes = output::count(self.receivers.len() as u64, "node");
-        let (size, elapsed) = (output::bytes(self.size.bytes), output::seconds(self.seconds));
+        let size = output::bytes(self.size.bytes);
+        let elapsed = output::seconds(self.seconds);
         text.push_str(&format!("\nVelo copied {size} ({description}) to {nodes} in {elapsed}.\n"));
         text.push_str(&format!("node1 sent {:.2} times the data.\n\n", self.source_egress_ratio()));
         text.push_str(&self.baseline_text());

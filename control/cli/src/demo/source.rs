@@ -97,7 +97,8 @@ fn copy_part(from: &Path, to: &Path, remaining_bytes: &mut u64, interrupt: &Inte
     entries.sort_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
         interrupt.check()?;
-        let (metadata, target) = (entry.metadata()?, to.join(entry.file_name()));
+        let metadata = entry.metadata()?;
+        let target = to.join(entry.file_name());
         if metadata.is_dir() {
             copy_part(&entry.path(), &target, remaining_bytes, interrupt)?;
         } else if metadata.is_symlink() {

@@ -198,6 +198,7 @@ fn check_clocks(clocks: &ClocksView) -> Finding {
         return Finding::new(Verdict::Warning, "clocks", message, remedy);
     }
     let count = clocks.clocks.len() as u64;
-    let (members, differ) = (output::count(count, "member"), output::agree(count, "differs", "differ"));
+    let members = output::count(count, "member");
+    let differ = output::agree(count, "differs", "differ");
     Finding::good("clocks", format!("{members} {differ} by less than {} s", MAX_SKEW_MS / 1000))
 }

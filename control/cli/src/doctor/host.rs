@@ -186,7 +186,8 @@ fn check_cores(node: &Node) -> Vec<Finding> {
 fn check_content_disk(dir: &Path) -> Finding {
     match rustix::fs::statvfs(dir) {
         Ok(stat) => {
-            let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+            let free = stat.f_bavail * stat.f_frsize;
+            let total = stat.f_blocks * stat.f_frsize;
             let message =
                 format!("{}: {} of {} are free", dir.display(), output::bytes(free), output::bytes(total));
             if stat.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
@@ -216,7 +217,8 @@ fn check_data_disk(data_dir: &Path) -> Vec<Finding> {
     let mut findings = Vec::new();
     match rustix::fs::statvfs(data_dir) {
         Ok(stat) => {
-            let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+            let free = stat.f_bavail * stat.f_frsize;
+            let total = stat.f_blocks * stat.f_frsize;
             let message = format!("{} of {} are free", output::bytes(free), output::bytes(total));
             let remedy = "free disk space, or set `store.capacity` so that Velo evicts old content in time";
             findings.push(match free {
@@ -307,7 +309,8 @@ fn interface_of(local_ip: IpAddr) -> Option<String> {
     let hex = |text: &str| u32::from_str_radix(text, 16).ok().map(u32::swap_bytes);
     let matching_routes = routes.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let (network, mask) = (hex(fields.get(1)?)?, hex(fields.get(7)?)?);
+        let network = hex(fields.get(1)?)?;
+        let mask = hex(fields.get(7)?)?;
         (u32::from(local_ip) & mask == network).then(|| (mask, fields[0].to_owned()))
     });
     matching_routes.max_by_key(|(mask, _)| *mask).map(|(_, interface)| interface)

@@ -116,7 +116,8 @@ mod tests {
     #[test]
     fn problems_are_reported_only_if_rdma_is_enabled_or_present() {
         let port = |active, routable_members| {
-            let (name, address) = ("rxe0:1".to_owned(), "10.1.0.1 (RoCE v2, GID index 1)".to_owned());
+            let name = "rxe0:1".to_owned();
+            let address = "10.1.0.1 (RoCE v2, GID index 1)".to_owned();
             vec![Port { name, active, address, routable_members }]
         };
         let verdicts = |trusted, devices, ports: &[Port]| -> Vec<Verdict> {

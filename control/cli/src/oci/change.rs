@@ -67,7 +67,8 @@ impl Change {
             return Ok(());
         };
         fs::create_dir_all(dir)?;
-        let (mut file, mut mode) = (tempfile::NamedTempFile::new_in(dir)?, 0o644);
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        let mut mode = 0o644;
         if let Ok(existing) = fs::metadata(self.template.as_ref().unwrap_or(&path)) {
             fchown(&file, Some(existing.uid()), Some(existing.gid()))?;
             mode = existing.mode();

@@ -48,7 +48,8 @@ fn existing_entries(root: &Path) -> anyhow::Result<BTreeMap<String, Table>> {
 
 /// Plans to put the mirror before the other mirrors of each registry.
 pub fn add(root: &Path, mirror: &str, registries: &[Registry], output: &Output) -> anyhow::Result<Change> {
-    let (existing, mut entries) = (existing_entries(root)?, Vec::new());
+    let existing = existing_entries(root)?;
+    let mut entries = Vec::new();
     let (scheme, address) = mirror.split_once("://").unwrap_or_default();
     // The address becomes part of an image's name. If that is invalid, a pull fails without a fallback.
     if address.starts_with('[') || !(address.contains(['.', ':']) || address == "localhost") {

@@ -27,7 +27,9 @@ pub fn select(config: &mut Config, number: u16, has_data_dir: bool) -> anyhow::R
         dir.push(format!("-{number}"));
         config.node.data_dir = PathBuf::from(dir);
     }
-    let (net, udp, gossip) = (&mut config.net, &mut config.fabric.udp, &mut config.gossip);
+    let net = &mut config.net;
+    let udp = &mut config.fabric.udp;
+    let gossip = &mut config.gossip;
     let single = [&mut udp.listen, &mut gossip.listen, &mut config.http.listen];
     let optional = [
         &mut udp.advertise,

@@ -128,9 +128,11 @@ fn words(text: &str) -> Vec<&str> {
     const UNITS: [&str; 9] = ["%", "ms", "s", "min", "B", "kB", "MB", "GB", "TB"];
     let is_unit =
         |rest: &str| rest.split([' ', ',', ')', '/']).next().is_some_and(|word| UNITS.contains(&word));
-    let (mut words, mut start) = (Vec::new(), 0);
+    let mut words = Vec::new();
+    let mut start = 0;
     for (at, _) in text.match_indices(' ') {
-        let (word, rest) = (&text[start..at], &text[at + 1..]);
+        let word = &text[start..at];
+        let rest = &text[at + 1..];
         let is_quantity = word.ends_with(|c: char| c.is_ascii_digit()) && is_unit(rest);
         if !is_quantity && !word.trim().is_empty() && !rest.starts_with(' ') {
             words.push(&text[start..=at]);

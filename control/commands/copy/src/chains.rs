@@ -14,7 +14,8 @@ pub fn load(velod: &mut Client, version: BlobId) -> anyhow::Result<Option<Chain>
 
 /// The chains of all versions that are pinned on this node.
 pub fn load_all(velod: &mut Client) -> anyhow::Result<Vec<Chain>> {
-    let (mut chains, mut after) = (Vec::new(), None);
+    let mut chains = Vec::new();
+    let mut after = None;
     loop {
         let mut page = velod.metadata_scan(CHAINS, after, PAGE_SIZE)?;
         chains.extend(page.iter().filter_map(|(_, record)| Chain::decode(record)));

@@ -46,7 +46,8 @@ impl<V: Volumes> Driver<V> {
     pub(crate) fn handle(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, Status> {
         Ok(match path {
             "/csi.v1.Identity/GetPluginInfo" => {
-                let (name, vendor_version) = (self.name.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+                let name = self.name.to_owned();
+                let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
                 GetPluginInfoResponse { name, vendor_version }.encode_to_vec()
             }
             "/csi.v1.Identity/GetPluginCapabilities" => Vec::new(),

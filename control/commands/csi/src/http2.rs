@@ -229,7 +229,8 @@ fn receive(
         }
         let is_last = matches!(frame.kind, kind::HEADERS | kind::DATA) && frame.has_flag(END_STREAM);
         if let Some(call) = is_last.then(|| calls.remove(&frame.stream)).flatten() {
-            let (sender, handler) = (Arc::clone(sender), handler.clone());
+            let sender = Arc::clone(sender);
+            let handler = handler.clone();
             std::thread::Builder::new().name("velo-csi-call".to_owned()).spawn(move || {
                 if let Err(error) = sender.respond(frame.stream, handler(&call.path, &call.body)) {
                     tracing::debug!(%error, call.path, "cannot send a response");
@@ -312,8 +313,10 @@ mod tests {
 
     /// Extracts the messages and the last header block from the server's output.
     fn parse_response(response: &[u8]) -> (Vec<u8>, Vec<(String, String)>) {
-        let (mut rest, mut decoder) = (response, Decoder::new());
-        let (mut messages, mut last) = (Vec::new(), Vec::new());
+        let mut rest = response;
+        let mut decoder = Decoder::new();
+        let mut messages = Vec::new();
+        let mut last = Vec::new();
         while let Ok(frame) = Frame::read(&mut rest) {
             match frame.kind {
                 kind::DATA => messages.extend(frame.payload),

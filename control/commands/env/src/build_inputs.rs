@@ -36,8 +36,8 @@ pub fn describe(options: &Options) -> String {
 
 /// Removes the other variables that a command would inherit, except those that the package manager needs.
 pub fn restrict(command: &mut Command, options: &Options, is_needed: impl Fn(&str) -> bool) {
-    let (listed, own) =
-        (listed(options), Vec::from_iter(command.get_envs().map(|(name, _)| name.to_owned())));
+    let listed = listed(options);
+    let own = Vec::from_iter(command.get_envs().map(|(name, _)| name.to_owned()));
     let is_kept = |name: &str| {
         listed.contains_key(name)
             || NEUTRAL.split_whitespace().any(|neutral| neutral == name)

@@ -142,8 +142,8 @@ impl<'a> Layout<'a> {
                 .filter(|entry| entry.kind == EntryKind::Symlink)
                 .map(|entry| as_path(entry.path))
             {
-                let (target, dest) =
-                    (group.source.join(name).read_link()?, writer.root.join(&group.dest).join(name));
+                let target = group.source.join(name).read_link()?;
+                let dest = writer.root.join(&group.dest).join(name);
                 if !dest.read_link().is_ok_and(|existing| existing == target) {
                     writer.create(&dest, |path| symlink(&target, path))?;
                 }
@@ -165,7 +165,8 @@ impl<'a> Layout<'a> {
         let names = self.names.get(dir);
         for entry in root.join(dir).read_dir()? {
             let entry = entry?;
-            let (name, path) = (entry.file_name(), dir.join(entry.file_name()));
+            let name = entry.file_name();
+            let path = dir.join(entry.file_name());
             match (entry.file_type()?.is_dir(), directories.contains(&path)) {
                 (true, true) => self.remove_others(root, &path, directories)?,
                 (true, false) => fs::remove_dir_all(entry.path())

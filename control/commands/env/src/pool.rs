@@ -62,7 +62,8 @@ impl Pool {
             let is_own = root.metadata()?.uid() == rustix::process::geteuid().as_raw();
             ensure!(is_own, "it belongs to another user");
             // A foreign directory must be refused, because parts of a pool get deleted.
-            let (is_empty, tag) = (root.read_dir()?.next().is_none(), root.join("CACHEDIR.TAG"));
+            let is_empty = root.read_dir()?.next().is_none();
+            let tag = root.join("CACHEDIR.TAG");
             if is_empty {
                 fs::write(&tag, CACHE_TAG)?;
             }
@@ -150,7 +151,8 @@ impl Pool {
     /// Unpacks fetched content, or replaces its damaged files. Also returns the number of those.
     pub fn unpack(&self, cluster: &dyn Cluster, id: ObjectId) -> Result<(Unpacked, u64)> {
         let unpack = || {
-            let (scratch, dir) = (self.scratch()?, self.dir(id));
+            let scratch = self.scratch()?;
+            let dir = self.dir(id);
             let mut new = self.write(cluster, id, scratch.path().join("new"))?;
             if dir.exists() && Unpacked::open(id, dir.clone()).is_err() {
                 let _ = fs::rename(&dir, scratch.path().join("unusable"));
@@ -200,7 +202,8 @@ impl Pool {
     /// stays. Waits for running syncs.
     pub fn prune(self, all: bool) -> Result<Pruned> {
         self.lock.lock()?;
-        let (mut pruned, trash) = (Pruned::default(), self.scratch()?);
+        let mut pruned = Pruned::default();
+        let trash = self.scratch()?;
         for entry in self.root.join("content").read_dir()? {
             let entry = entry?;
             let table = File::options().append(true).open(entry.path().join("table"));

@@ -35,8 +35,8 @@ impl Runtime {
                 Place::find(dir, names).filter(|place| place.root == dir || dir.join(manifest).exists())?;
             Some(place.root)
         };
-        let (python_root, node_root) =
-            (root_of(&python::SOURCES, "pyproject.toml"), root_of(&npm::SOURCES, "package.json"));
+        let python_root = root_of(&python::SOURCES, "pyproject.toml");
+        let node_root = root_of(&npm::SOURCES, "package.json");
         let venvs = [dir.into(), python::venv_of(python_root.as_deref().unwrap_or(dir)), dir.join(".venv")];
         let mut references = Vec::new();
         if let Some(venv) = venvs.into_iter().find(|dir| dir.join("pyvenv.cfg").exists()) {

@@ -305,7 +305,8 @@ mod tests {
 
     #[test]
     fn a_deleted_file_stays_in_use_until_the_next_open() {
-        let (blobs, id) = (Blobs::default(), BlobId::of(b"x"));
+        let blobs = Blobs::default();
+        let id = BlobId::of(b"x");
         let blob = blobs.get(SizedBlob { blob: id, size_bytes: 1 });
         let (file, path) = tempfile::NamedTempFile::new().expect("a file").into_parts();
         blob.set_file(Arc::new(file), 0, true);

@@ -93,8 +93,9 @@ impl Demands {
         let requests = Arc::new(Mutex::new(requests));
         let sources = Arc::new(Mutex::new(BTreeSet::new()));
         for _ in 0..LOOKUP_THREADS {
-            let (control, requests, sources) =
-                (Arc::clone(control), Arc::clone(&requests), Arc::clone(&sources));
+            let control = Arc::clone(control);
+            let requests = Arc::clone(&requests);
+            let sources = Arc::clone(&sources);
             Builder::new()
                 .name("velo-mount-feed".to_owned())
                 .spawn(move || run_lookups(&*control, &requests, &sources))?;

@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn a_retry_must_match_inode_range_and_time_window() {
-        let (mut failures, now) = (Failures::default(), Instant::now());
+        let mut failures = Failures::default();
+        let now = Instant::now();
         failures.record(now, 5, 100..200);
         assert!(failures.is_retry(now + RETRY_WINDOW / 2, 5, 150));
         assert!(!failures.is_retry(now, 5, 200), "another part of the file");

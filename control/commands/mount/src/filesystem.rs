@@ -87,7 +87,8 @@ impl TreeFilesystem {
         default_time: SystemTime,
         passthrough: Passthrough,
     ) -> Self {
-        let (passthrough, kernel) = (Arc::new(passthrough), Arc::default());
+        let passthrough = Arc::new(passthrough);
+        let kernel = Arc::default();
         Self { listing, reads, owner, default_time, passthrough, no_opendir: false, kernel }
     }
 

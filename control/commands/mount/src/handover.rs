@@ -151,7 +151,9 @@ impl HandoverState {
     /// Fails if no state was received or the mount cannot be removed.
     pub fn wait(mut from: UnixStream, path: &Path) -> io::Result<Option<Self>> {
         let mut handover = Self::receive(&from)?;
-        let (started, mut was_stopping, mut byte) = (Instant::now(), false, [0]);
+        let started = Instant::now();
+        let mut was_stopping = false;
+        let mut byte = [0];
         while from.read(&mut byte)? > 0 {
             if byte == [CLEAN_EXIT] {
                 return Ok(None);
@@ -225,7 +227,8 @@ impl KernelInit {
     fn encode(self) -> Vec<u8> {
         const BYTES: usize = 40 + 64;
         // `fuser` does not report `FUSE_INIT_EXT`, which announces the second word of flags.
-        let (low, high) = (self.capabilities as u32 | FUSE_INIT_EXT, (self.capabilities >> 32) as u32);
+        let low = self.capabilities as u32 | FUSE_INIT_EXT;
+        let high = (self.capabilities >> 32) as u32;
         // After the length and opcode, the header has the request id (1) and zeroed caller fields.
         let words = [
             BYTES as u32,
@@ -287,7 +290,8 @@ mod tests {
 
     #[test]
     fn handover_stops_in_a_crash_loop() {
-        let (mut inherited, mut successors) = (Some(test_state()), 0);
+        let mut inherited = Some(test_state());
+        let mut successors = 0;
         while let Some(handover) = inherited {
             let (ours, theirs) = UnixStream::pair().expect("sockets");
             handover.send(&ours).expect("sent");

@@ -126,7 +126,8 @@ impl Listing {
     ) -> Result<Self, TreeError> {
         files.sort_by(|(a, _), (b, _)| path_order(a, b));
         // A valid tree stores small files in packs, so add placeholder packs and remove them afterwards.
-        let (mut packs, mut pack_bytes) = (Vec::new(), 0);
+        let mut packs = Vec::new();
+        let mut pack_bytes = 0;
         let mut count = |step: PackStep<'_>| -> Result<(), TreeError> {
             match step {
                 PackStep::Append(bytes) => pack_bytes += bytes.len() as u64,
@@ -137,8 +138,9 @@ impl Listing {
             }
             Ok(())
         };
-        let (mut tree, mut builder, zeros) =
-            (TreeBuilder::new(), PackBuilder::new(), vec![0; PACKED_FILE_BYTES as usize]);
+        let mut tree = TreeBuilder::new();
+        let mut builder = PackBuilder::new();
+        let zeros = vec![0; PACKED_FILE_BYTES as usize];
         for (path, content) in files {
             tree.content(&path, EntryKind::File, content, 0)?;
             tree.readable_by(readers);

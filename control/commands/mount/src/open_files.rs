@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn concurrent_opens_use_the_mode_of_the_first() {
-        let (mut opens, stored) = (OpenFiles::default(), Some("file".to_owned()));
+        let mut opens = OpenFiles::default();
+        let stored = Some("file".to_owned());
         assert_eq!(open(&mut opens, 5, None), None, "it is not complete");
         assert_eq!(open(&mut opens, 5, Some("file")), None, "the first reader keeps the mode");
         assert_eq!(opens.close(5).0, 1);

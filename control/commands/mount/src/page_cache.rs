@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn pages_survive_the_commit_of_their_source_but_not_its_replacement() {
-        let (dir, cache) = (tempfile::tempdir().expect("a directory"), PageCache::default());
+        let dir = tempfile::tempdir().expect("a directory");
+        let cache = PageCache::default();
         let [staged, stored] = ["staged", "stored"].map(|name| dir.path().join(name));
         let old = File::create(&staged).expect("a file");
         cache.record_read(1, &SourceFile::of(&old));

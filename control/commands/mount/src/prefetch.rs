@@ -104,7 +104,8 @@ impl Prefetch<'_> {
             .collect();
         let blobs = self.listing.referenced_blobs().chain(packed.values().map(|(file, ..)| *file));
         let sizes: HashMap<BlobId, u64> = blobs.map(|blob| (blob.blob, blob.size_bytes)).collect();
-        let (mut in_flight, mut requested) = (VecDeque::<Step>::new(), HashSet::new());
+        let mut in_flight = VecDeque::<Step>::new();
+        let mut requested = HashSet::new();
         let mut count = 0;
         for (mut blob, mut pieces) in profile.steps(&sizes, PIECES_PER_STEP) {
             if !(self.sleep_unless_stopped)(Duration::ZERO) {

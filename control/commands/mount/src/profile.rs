@@ -66,7 +66,8 @@ impl Profile {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, ProfileError> {
-        let (mut indices, mut blobs) = (HashMap::new(), Vec::new());
+        let mut indices = HashMap::new();
+        let mut blobs = Vec::new();
         let reads = self.0.iter().map(|run| {
             let index = *indices.entry(run.blob).or_insert_with(|| {
                 blobs.push(run.blob.to_hex());
@@ -101,7 +102,8 @@ impl Profile {
     /// Whether this profile covers at least half of the pieces in `other`, so that replacing it gains little.
     pub(crate) fn resembles(&self, other: &Self) -> bool {
         let known: HashSet<(BlobId, u64)> = self.pieces().collect();
-        let (mut same, mut all) = (0_usize, 0_usize);
+        let mut same = 0_usize;
+        let mut all = 0_usize;
         for piece in other.pieces() {
             all += 1;
             same += usize::from(known.contains(&piece));
@@ -198,7 +200,8 @@ mod tests {
 
     #[test]
     fn first_reads_are_kept_in_their_order() {
-        let (a, b) = (test_blob(1, 10), test_blob(2, 3));
+        let a = test_blob(1, 10);
+        let b = test_blob(2, 3);
         let profile = recorded(&[(a, 4..5), (a, 5..7), (b, 0..1), (a, 4..6), (a, 7..8)]);
         let run = |named: SizedBlob, pieces| Run { blob: named.blob, pieces };
         assert_eq!(profile.0, [run(a, 4..7), run(b, 0..1), run(a, 7..8)]);
@@ -217,7 +220,8 @@ mod tests {
 
     #[test]
     fn steps_stay_within_the_blobs_of_the_tree() {
-        let (a, gone) = (test_blob(1, 10), test_blob(2, 3));
+        let a = test_blob(1, 10);
+        let gone = test_blob(2, 3);
         let profile = recorded(&[(a, 3..10), (gone, 0..1), (a, 0..1)]);
         // The tree has only the first 8 pieces of it.
         let a = SizedBlob { size_bytes: 8 * MIB, ..a };

@@ -321,7 +321,9 @@ impl Shared {
 
     /// Runs one time slice of a read, then completes, fails or requeues it.
     fn run_slice(&self, client: &mut Option<Client>, mut read: PendingRead, callback: ReadCallback) {
-        let (inode, range, deadline) = (read.inode, read.range.clone(), read.deadline);
+        let inode = read.inode;
+        let range = read.range.clone();
+        let deadline = read.deadline;
         let busy = {
             let queue = self.queue.lock();
             queue.threads >= MAX_THREADS && queue.idle == 0

@@ -66,8 +66,9 @@ pub fn mount(
     let changes = options.changes.as_ref().map(|changes| Changes::open(changes, id)).transpose()?;
     let time = default_time(id);
     let service = MountParts::new(content, (socket, store), control, options, (time, None))?;
-    let (kernel, notifier, open_table) =
-        (service.filesystem.kernel(), service.filesystem.notifier(), service.open_table);
+    let kernel = service.filesystem.kernel();
+    let notifier = service.filesystem.notifier();
+    let open_table = service.open_table;
     let is_root = rustix::process::geteuid().is_root();
     let mut session = Session::new(service.filesystem, path, &config(options, is_root))
         .map_err(|error| mount_error(path.to_owned(), &error))?;
@@ -108,8 +109,9 @@ pub fn take_over(
     let opens = inherited.opens().try_clone().map_err(MountError::Serve)?;
     let time = inherited.default_time();
     let service = MountParts::new(content, paths, control, options, (time, Some(opens)))?;
-    let (kernel, notifier, open_table) =
-        (service.filesystem.kernel(), service.filesystem.notifier(), service.open_table);
+    let kernel = service.filesystem.kernel();
+    let notifier = service.filesystem.notifier();
+    let open_table = service.open_table;
     let session = inherited.adopt(service.filesystem, config(options, rustix::process::geteuid().is_root()));
     let session = session.map_err(MountError::Serve)?;
     notifier.get_or_init(|| session.notifier());
@@ -260,7 +262,8 @@ fn stack_depth(store: &Path) -> u32 {
 /// Raises the mount's read-ahead size, if permitted.
 fn raise_read_ahead(path: &Path) {
     let Ok(metadata) = std::fs::metadata(path) else { return };
-    let (major, minor) = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
+    let major = rustix::fs::major(metadata.dev());
+    let minor = rustix::fs::minor(metadata.dev());
     let setting = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
     if let Err(error) = std::fs::write(&setting, READ_AHEAD_KIB.to_string()) {
         tracing::debug!(%error, setting, "cannot raise the read-ahead size");

@@ -130,7 +130,8 @@ pub(crate) fn device_at(path: &Path) -> Option<String> {
 fn topmost<'a>(table: &'a [u8], path: &Path) -> Option<MountEntry<'a>> {
     table.split(|byte| *byte == b'\n').rev().find_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ');
-        let (device, mount_point) = (fields.nth(2)?, fields.nth(1)?);
+        let device = fields.nth(2)?;
+        let mount_point = fields.nth(1)?;
         // The type and the source come after a field that is a dash.
         let mut trailing_fields = fields.skip_while(|field| *field != b"-").skip(1);
         let entry = MountEntry { device, kind: trailing_fields.next()?, source: trailing_fields.next()? };

@@ -42,13 +42,15 @@ impl Cgroups {
         if values.is_empty() {
             return Ok(Self::default());
         }
-        let (mounts, membership) = (read("/proc/self/mountinfo"), read("/proc/self/cgroup"));
+        let mounts = read("/proc/self/mountinfo");
+        let membership = read("/proc/self/cgroup");
         let own = |controller| own_cgroup(&mounts, &membership, controller);
         let in_v2: Vec<_> =
             values.iter().map(|(name, _)| *name).filter(|name| own(Some(name)).is_none()).collect();
         let name = format!("velo-run-{:016x}", getrandom::u64().map_err(|error| anyhow!("{error}"))?);
         let refusal = |controller: &str| format!("cannot enforce the {controller} limit");
-        let (mut v2_dir, mut scope) = (limits.parent.clone(), None);
+        let mut v2_dir = limits.parent.clone();
+        let mut scope = None;
         if let Some(parent) = &limits.parent {
             for &(controller, _) in &values {
                 ensure!(
@@ -99,9 +101,10 @@ impl Cgroups {
             ("memory", &["memory.max", "memory.high", "memory.limit_in_bytes", "memory.soft_limit_in_bytes"]),
             ("cpu", &["cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"]),
         ];
-        let (mounts, membership) = (read("/proc/self/mountinfo"), read("/proc/self/cgroup"));
-        let (own, root) =
-            (|controller| own_cgroup(&mounts, &membership, controller), Path::new("/sys/fs/cgroup"));
+        let mounts = read("/proc/self/mountinfo");
+        let membership = read("/proc/self/cgroup");
+        let own = |controller| own_cgroup(&mounts, &membership, controller);
+        let root = Path::new("/sys/fs/cgroup");
         let place = |controller| {
             if own(Some(controller)).is_some() { root.join(controller) } else { root.to_owned() }
         };

@@ -155,7 +155,8 @@ impl<'a> Plan<'a> {
             self.bind("--bind", merged, "/");
             return Ok(());
         }
-        let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
+        let uid = geteuid().as_raw();
+        let gid = getegid().as_raw();
         self.generate("/etc/passwd", format!("tenant:x:{uid}:{gid}::/tmp:/bin/sh\n"))?;
         self.generate("/etc/group", format!("tenant:x:{gid}:\n"))?;
         self.add_layer("root", Path::new("/"))?;

@@ -57,7 +57,8 @@ pub fn filters() -> Result<[Vec<u8>; 2]> {
     let rule = |argument, operator, value| {
         SeccompRule::new(vec![SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value)?])
     };
-    let (mut denied, mut hidden) = (always(DENIED), always(HIDDEN));
+    let mut denied = always(DENIED);
+    let mut hidden = always(HIDDEN);
     let new_user = libc::CLONE_NEWUSER as u64;
     denied.insert(libc::SYS_clone, vec![rule(0, SeccompCmpOp::MaskedEq(new_user), new_user)?]);
     // These requests insert input into a terminal.

@@ -81,7 +81,8 @@ impl Step {
             Self::ChangeDir(path) => Ok(rustix::process::chdir(&**path)?),
             Self::Mount { source, dest, flags, options } => {
                 // A new file system has its type as its source, and other mounts ignore the type.
-                let (source, options) = (source.as_ptr(), options.as_ptr().cast());
+                let source = source.as_ptr();
+                let options = options.as_ptr().cast();
                 // SAFETY: all pointers are terminated strings that outlive the call.
                 check(unsafe { libc::mount(source, dest.as_ptr(), source, *flags, options) })
             }
@@ -112,7 +113,8 @@ fn copy(source: &CStr, dest: &CStr, mode: u32) -> Result<(), Errno> {
 
 /// Creates a pseudo-terminal, and returns its master and its slave.
 pub fn open_terminal() -> io::Result<(OwnedFd, OwnedFd)> {
-    let (mut master, mut slave) = (0, 0);
+    let mut master = 0;
+    let mut slave = 0;
     // SAFETY: the call writes two integers, and takes null for the other arguments.
     if unsafe {
         libc::openpty(

@@ -75,7 +75,8 @@ pub fn run(tenant: &Tenant, on_mounted: impl FnOnce()) -> Result<Exit> {
     // bubblewrap exits before init, which then becomes a child of this process.
     process::set_child_subreaper(Some(process::getpid()))?;
     let mut signals = catch_signals()?;
-    let (layers, generated) = (plan.layers.clone(), plan.generated.clone());
+    let layers = plan.layers.clone();
+    let generated = plan.generated.clone();
     let mut bubblewrap = plan.spawn()?;
     on_mounted();
     watchdog.send(bubblewrap.id())?;
@@ -120,7 +121,8 @@ fn forward_signals(
     init: Pid,
     terminal: Option<&Terminal>,
 ) -> Result<(ExitStatus, bool)> {
-    let (mut pending, mut got_interrupt) = (Vec::new(), false);
+    let mut pending = Vec::new();
+    let mut got_interrupt = false;
     loop {
         if let Some(status) = bubblewrap.try_wait()? {
             return Ok((status, got_interrupt));

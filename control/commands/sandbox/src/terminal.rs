@@ -70,7 +70,9 @@ fn watch_opens(slave: &OwnedFd) -> Result<OwnedFd> {
 impl Terminal {
     /// Starts the relay, if a standard stream is a terminal.
     pub fn open() -> Result<Option<Self>> {
-        let (stdin, stdout, stderr) = (io::stdin(), io::stdout(), io::stderr());
+        let stdin = io::stdin();
+        let stdout = io::stdout();
+        let stderr = io::stderr();
         let Some(outer) =
             [stdout.as_fd(), stderr.as_fd(), stdin.as_fd()].into_iter().find(|fd| fd.is_terminal())
         else {
@@ -94,10 +96,13 @@ impl Terminal {
         // With this mode, a terminal leaves editing and echo to its other side.
         settings.local_modes.set(LocalModes::EXTPROC, !is_alone);
         termios::tcsetattr(&slave, OptionalActions::Now, &settings)?;
-        let (master, outer, state) = (master.into(), outer.try_clone_to_owned()?.into(), Mutex::default());
+        let master = master.into();
+        let outer = outer.try_clone_to_owned()?.into();
+        let state = Mutex::default();
         let relay = Arc::new(Relay { master, outer, keyboard, opens, is_alone, converts_output, state });
         relay.update();
-        let (reader, writer) = (Arc::clone(&relay), Arc::clone(&relay));
+        let reader = Arc::clone(&relay);
+        let writer = Arc::clone(&relay);
         std::thread::spawn(move || reader.relay_input());
         let terminal = Self {
             relay,

@@ -54,7 +54,8 @@ fn opaque_attribute() -> &'static CStr {
 
 /// Lists all paths below a directory, each directory before its entries.
 fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<(PathBuf, fs::Metadata)>> {
-    let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    let mut found = Vec::new();
+    let mut pending = vec![PathBuf::new()];
     while let Some(dir) = pending.pop() {
         for entry in root.join(&dir).read_dir().with_context(|| format!("cannot list {}", dir.display()))? {
             let (path, metadata) =
@@ -75,7 +76,9 @@ pub fn saved_files(saved: &Path, name: &str) -> PathBuf {
 
 /// Returns the steps that fill a layer from saved writes. Symbolic links come last, so that nothing is written through one.
 pub fn restore(saved: &Path, layer: &Layer) -> Result<Vec<Step>> {
-    let (files, mut steps, mut links) = (saved_files(saved, &layer.name), Vec::new(), Vec::new());
+    let files = saved_files(saved, &layer.name);
+    let mut steps = Vec::new();
+    let mut links = Vec::new();
     if !saved.join(&layer.name).exists() {
         return Ok(steps);
     }
@@ -87,7 +90,8 @@ pub fn restore(saved: &Path, layer: &Layer) -> Result<Vec<Step>> {
     let c_path = |path: &Path| CString::new(path.as_os_str().as_bytes());
     let in_upper = |path: &Path| c_path(&Path::new(&layer.upper).join(path));
     for (path, metadata) in walk(&files, |_| true)? {
-        let (source, dest) = (files.join(&path), in_upper(&path)?);
+        let source = files.join(&path);
+        let dest = in_upper(&path)?;
         match metadata.file_type() {
             kind if kind.is_dir() => steps.push(Step::CreateDir(dest)),
             kind if kind.is_symlink() => {
@@ -146,10 +150,14 @@ impl Writes {
         if entries.is_empty() {
             return Ok(());
         }
-        let (files, mut removed, mut replaced) = (saved_files(dir, &layer.name), Vec::new(), Vec::new());
+        let files = saved_files(dir, &layer.name);
+        let mut removed = Vec::new();
+        let mut replaced = Vec::new();
         fs::create_dir_all(&files)?;
         for (path, metadata) in entries {
-            let (source, dest, kind) = (upper.join(&path), files.join(&path), metadata.file_type());
+            let source = upper.join(&path);
+            let dest = files.join(&path);
+            let kind = metadata.file_type();
             let listed = || path.as_os_str().as_bytes().iter().copied().chain([0]);
             if kind.is_dir() {
                 fs::create_dir(dest)?;

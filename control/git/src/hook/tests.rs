@@ -184,7 +184,8 @@ fn a_valid_link_to_the_executable_is_kept() {
     let fixture = Fixture::new();
     let link = fixture.path("it's linked");
     symlink(fixture.path("velo"), &link).expect("a link");
-    let (git, name) = (fixture.origin(), "x".parse().expect("a name"));
+    let git = fixture.origin();
+    let name = "x".parse().expect("a name");
     let program =
         || parse_program_path(&fs::read(fixture.path("origin.git/velo/hooks/run")).expect("exists"));
     install_hook(&git, &HookNode { program: link.clone(), ..fixture.node() }, &name).expect("installed");

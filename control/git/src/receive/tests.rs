@@ -81,7 +81,8 @@ impl Repository {
         let mut input = Vec::new();
         pkt_line::write_list(&mut input, [version_line.as_bytes()]).expect("in-memory write");
         pkt_line::write_list(&mut input, lines.iter().map(String::as_bytes)).expect("in-memory write");
-        let (mut input, mut output) = (input.as_slice(), Vec::new());
+        let mut input = input.as_slice();
+        let mut output = Vec::new();
         let hooks = self.dir.path().join("hooks");
         receive(self.dir.path(), &hooks, Some(observer), &mut input, &mut output).expect("answered");
         assert!(input.is_empty(), "the input was consumed");
@@ -214,8 +215,9 @@ fn configured_restrictions_are_left_to_git() {
         let oid = |number: u8| format!("{number:040}");
         RefUpdate::parse(format!("{} {} {name}", oid(old), oid(new)).as_bytes()).expect("a line")
     };
-    let (created, deleted, moved) =
-        (update(0, 1, "refs/heads/x"), update(1, 0, "refs/heads/x"), update(1, 2, "refs/heads/x"));
+    let created = update(0, 1, "refs/heads/x");
+    let deleted = update(1, 0, "refs/heads/x");
+    let moved = update(1, 2, "refs/heads/x");
     let falls_through = |output: &str, update: &RefUpdate, forward: bool| {
         let rules = Rules { head: b"refs/heads/main".to_vec(), ..Rules::parse(output.as_bytes()) };
         rules.leaves_to_git(update, |_, _| forward)

@@ -127,7 +127,9 @@ impl Client {
 
     /// Prepares connections to a node on another host.
     pub fn remote(server: &Server) -> Result<Self, ServerError> {
-        let (agent, base_url, token) = (server.agent()?, server.url.clone(), server.token.clone());
+        let agent = server.agent()?;
+        let base_url = server.url.clone();
+        let token = server.token.clone();
         Ok(Self {
             agent,
             base_url,
@@ -257,7 +259,8 @@ impl Client {
         };
         let range = response.headers().get("Content-Range").and_then(|range| range.to_str().ok());
         let size = range.and_then(|range| range.rsplit_once('/')?.1.parse().ok());
-        let (size, status) = (size.or(response.body().content_length()), response.status());
+        let size = size.or(response.body().content_length());
+        let status = response.status();
         if status != StatusCode::OK {
             self.read_to_end(response)?;
         }

@@ -138,9 +138,12 @@ impl<'a> Proposer<'a> {
     }
 
     async fn retry_rounds(&mut self) -> Result<RefState, WriteError> {
-        let (replica, host) = (self.replica, &self.replica.host);
+        let replica = self.replica;
+        let host = &self.replica.host;
         let needs_quorum = self.write.is_none_or(|write| write.needs_quorum);
-        let (mut backoff, mut failures, mut term) = (RETRY, 0, replica.term());
+        let mut backoff = RETRY;
+        let mut failures = 0;
+        let mut term = replica.term();
         while self.elapsed() < DEADLINE {
             let voters = replica.voters();
             let newest_term = voters.as_ref().map(|voters| voters.term);
@@ -284,8 +287,11 @@ impl<'a> Proposer<'a> {
 
     /// Chooses the value for phase 2. `refs` includes the learned states of the quorum.
     fn plan(&mut self, refs: &Refs, prepared: &Prepared) -> Result<Plan, WriteError> {
-        let (host, name) = (&self.replica.host, self.name);
-        let (base, ballot, branch) = (refs.get(name), prepared.ballot, prepared.branch);
+        let host = &self.replica.host;
+        let name = self.name;
+        let base = refs.get(name);
+        let ballot = prepared.ballot;
+        let branch = prepared.branch;
         let is_undecided = |proposal: &Proposal| !base.is_some_and(|base| is_decided(proposal, base));
         for own in self.outstanding.iter().filter(|own| !is_undecided(own)) {
             if base.and_then(|base| base.includes(&own.state.current)).ok_or(WriteError::Unknown)? {

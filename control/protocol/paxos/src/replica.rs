@@ -34,7 +34,8 @@ pub fn majority(nodes: &[NodeId]) -> usize {
 
 /// Takes as many states as fit into a message.
 pub(crate) fn take_batch<'a>(states: &mut Peekable<impl Iterator<Item = &'a RefState>>) -> Vec<RefState> {
-    let (mut batch, mut records) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut records = 0;
     while let Some(state) = states.next_if(|state| records + state.record_count() <= MAX_ITEMS) {
         records += state.record_count();
         batch.push(state.clone());
@@ -250,7 +251,8 @@ impl Replica {
         };
         let result = self.host.call(node, Message { voters: self.voters(), ..request }, timeout).await;
         if result.as_ref().is_err_and(|error| !was_active || matches!(error, CallError::TimedOut)) {
-            let (mut suspects, now) = (self.suspects.lock(), self.host.uptime());
+            let mut suspects = self.suspects.lock();
+            let now = self.host.uptime();
             suspects.retain(|_, suspicion| now < suspicion.until);
             suspects.insert(node, Suspicion { until: now + SUSPICION, was_active });
         }

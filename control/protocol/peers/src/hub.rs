@@ -192,7 +192,8 @@ mod tests {
 
     #[test]
     fn redirect_urls_are_shared_between_members() {
-        let (mut budget, now) = (Budget::default(), Instant::now());
+        let mut budget = Budget::default();
+        let now = Instant::now();
         assert_eq!(budget.handle(now, permit(1)), HubResponse::Granted);
         assert_eq!(budget.handle(now, permit(1)), HubResponse::Pending(100));
         assert_eq!(
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn permits_are_concurrent_without_redirects() {
-        let (mut budget, now) = (Budget::default(), Instant::now());
+        let mut budget = Budget::default();
+        let now = Instant::now();
         assert_eq!(budget.handle(now, permit(1)), HubResponse::Granted);
         budget.handle(now, report(1, HubLocation::Hub, None));
         assert_eq!([(); 3].map(|()| budget.handle(now, permit(1))), [(); 3].map(|()| HubResponse::Granted));
@@ -225,7 +227,8 @@ mod tests {
 
     #[test]
     fn requests_stay_within_the_rate_limit() {
-        let (mut budget, now) = (Budget::default(), Instant::now());
+        let mut budget = Budget::default();
+        let now = Instant::now();
         budget.handle(now, report(0, HubLocation::Unknown, Some((2, 5000))));
         budget.handle(now, report(0, HubLocation::Unknown, Some((9, 5000))));
         let responses = [1, 2, 3].map(|file| budget.handle(now, permit(file)));

@@ -42,7 +42,8 @@ pub fn expired_keys<'a>(
     now_ms: u64,
     trusted: impl Fn(&NodeId) -> bool,
 ) -> Vec<&'a [u8]> {
-    let (mut expired, mut by_age) = (Vec::new(), Vec::new());
+    let mut expired = Vec::new();
+    let mut by_age = Vec::new();
     for (key, value) in entries {
         // Signatures are verified before a mapping is stored and before it is used.
         let signed = postcard::from_bytes::<Signed>(value).ok();
@@ -73,7 +74,8 @@ mod tests {
     use crate::signed::tests::signer;
 
     fn mapping(by: &Signer, read_ms: u64, attestations: Vec<Signed>) -> Signed {
-        let (url, version) = ("https://example.com/a".to_owned(), Version::Sha256([1; 32]));
+        let url = "https://example.com/a".to_owned();
+        let version = Version::Sha256([1; 32]);
         let file = SourceFile { url, version, size_bytes: None, ranges: true, part: None };
         by.sign(&Mapping {
             cluster: [0; 32],
@@ -91,7 +93,8 @@ mod tests {
 
     #[test]
     fn mappings_of_untrusted_nodes_expire() {
-        let (member, outsider) = (signer(), signer());
+        let member = signer();
+        let outsider = signer();
         let untrusted = mapping(&outsider, 1, vec![]);
         let entries = [
             ("good", stored(&mapping(&member, 1, vec![mapping(&member, 1, vec![])]))),

@@ -126,7 +126,8 @@ impl ImageUrl {
         };
         let (name, tag) =
             rest.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((rest, "latest"));
-        let (repository, reference) = (Repository::parse(name)?, digest.unwrap_or(Reference::tag(tag)?));
+        let repository = Repository::parse(name)?;
+        let reference = digest.unwrap_or(Reference::tag(tag)?);
         let mut parsed = Self { repository, reference, platform: None, is_layout: None };
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             match parameter.split_once('=')? {

@@ -174,7 +174,8 @@ pub struct SpotCheckSampler {
 impl SpotCheckSampler {
     /// Returns the sampled indexes among the next `ranges` ranges.
     pub fn choose(&mut self, ranges: u64, mut random: impl FnMut() -> u64) -> Vec<u64> {
-        let (mut at, mut chosen) = (0, Vec::new());
+        let mut at = 0;
+        let mut chosen = Vec::new();
         loop {
             if self.next_sample_in == 0 {
                 self.next_sample_in = 1 + random() % (2 * SPOT_CHECK_RATIO - 1);
@@ -215,7 +216,8 @@ mod tests {
     #[test]
     fn dead_and_stalled_readers_are_replaced_but_queued_ones_are_not() {
         let mut now = Instant::now();
-        let (key, order) = ([7; 32], rank_readers(&[7; 32], nodes()));
+        let key = [7; 32];
+        let order = rank_readers(&[7; 32], nodes());
         let mut tracker = ReaderTracker::new(now, &key, 1000, nodes());
         let mut after = |seconds, state| {
             now += Duration::from_secs(seconds);
@@ -263,7 +265,9 @@ mod tests {
     #[test]
     fn one_range_in_a_hundred_is_sampled_for_any_batch_size() {
         for parts in [1, 32, 1000] {
-            let (mut sampler, mut state, mut chosen) = (SpotCheckSampler::default(), 1u64, 0);
+            let mut sampler = SpotCheckSampler::default();
+            let mut state = 1u64;
+            let mut chosen = 0;
             for _ in 0..1_000_000 / parts {
                 let sampled = sampler.choose(parts, || {
                     state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -213,7 +213,8 @@ mod tests {
 
     #[test]
     fn the_encoding_is_stable() {
-        let (key, value) = ("a/".parse().expect("a prefix"), Some(Rule { versions: 3, age_ms: 4 }));
+        let key = "a/".parse().expect("a prefix");
+        let value = Some(Rule { versions: 3, age_ms: 4 });
         let record = Record { cluster: [0; 32], key, version: 5, value };
         assert_eq!(postcard::to_stdvec(&record).expect("plain data")[32..], *b"\x03a/*\x05\x01\x03\x04");
     }

@@ -109,7 +109,8 @@ impl Link {
             _ => (path, Name::Own),
         };
         let (target, base) = path.split_once('/')?;
-        let (target, base) = (BlobId::from_hex(target).ok()?, BlobId::from_hex(base).ok()?);
+        let target = BlobId::from_hex(target).ok()?;
+        let base = BlobId::from_hex(base).ok()?;
         Some(Self { target, base, delta: values.first()?.0, name })
     }
 
@@ -179,7 +180,9 @@ pub fn leading_to(target: BlobId, list: impl Fn(&str) -> Vec<Link>) -> Vec<Link>
 
 /// Like [`leading_to`], with a function that returns the links that produce a version.
 pub fn walk_links(target: BlobId, producing: impl Fn(BlobId) -> Vec<Link>) -> Vec<Link> {
-    let (mut links, mut seen, mut next) = (Vec::new(), HashSet::from([target]), VecDeque::from([target]));
+    let mut links = Vec::new();
+    let mut seen = HashSet::from([target]);
+    let mut next = VecDeque::from([target]);
     while let Some(version) = next.pop_front() {
         for link in producing(version) {
             links.push(link);

@@ -37,7 +37,8 @@ pub struct EtcdClient {
 
 /// Builds the HTTP client with the configured certificates, if any.
 fn client_for(config: &velo_config::Repositories) -> Result<Client, String> {
-    let (identity, authorities) = (&config.etcd_identity, &config.etcd_authorities);
+    let identity = &config.etcd_identity;
+    let authorities = &config.etcd_authorities;
     if identity.as_os_str().is_empty() && authorities.as_os_str().is_empty() {
         return Ok(client().clone());
     }
@@ -139,7 +140,8 @@ impl EtcdClient {
     /// Sends a request to the first member that accepts it. The error is the last member's reason.
     #[boxed]
     pub async fn call(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let (first, mut reason) = (self.preferred.load(Ordering::Relaxed), String::new());
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut reason = String::new();
         for index in (0..self.urls.len()).map(|offset| (first + offset) % self.urls.len()) {
             let url = &self.urls[index];
             // An expired token is replaced once.

@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn mac_is_bound_to_node_table_and_value() {
-        let (key, other_key) = (MacKey::new(&signer()), MacKey::new(&signer()));
+        let key = MacKey::new(&signer());
+        let other_key = MacKey::new(&signer());
         let tagged = key.append(REFS, b"value".to_vec());
         assert!(key.verify(REFS, &tagged) && tagged.starts_with(b"value"));
         assert!(!key.verify(MEMBERS, &tagged) && !other_key.verify(REFS, &tagged));

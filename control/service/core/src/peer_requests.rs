@@ -138,11 +138,13 @@ fn decode_request(payload: &[u8]) -> Result<PeerRequest, Failure> {
 
 /// Serves a request, and passes it to further members meanwhile.
 async fn handle_relayed(layer: &dyn Layer, from: NodeId, relayed: Relayed) -> Result<PeerResponse, Failure> {
-    let (request, core) = (decode_request(&relayed.request)?, layer.core());
+    let request = decode_request(&relayed.request)?;
+    let core = layer.core();
     if !request.may_be_relayed() {
         return Err(Failure::invalid("this request cannot be relayed"));
     }
-    let (peers, timeout) = (core.cluster.peers(), Duration::from_millis(relayed.timeout_ms.into()));
+    let peers = core.cluster.peers();
+    let timeout = Duration::from_millis(relayed.timeout_ms.into());
     let (own, mut unacknowledged) = tokio::join!(
         layer.handle(from, request.clone()),
         relay::deliver(&peers, &relayed.others, &request, timeout)

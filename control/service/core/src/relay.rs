@@ -64,7 +64,8 @@ async fn deliver_to_group(
     request: &PeerRequest,
     timeout: Duration,
 ) -> Vec<NodeId> {
-    let (first, others) = (group[0], group[1..].to_vec());
+    let first = group[0];
+    let others = group[1..].to_vec();
     let response = if others.is_empty() {
         peers.request(first, request, timeout).await
     } else {

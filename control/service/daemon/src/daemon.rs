@@ -95,7 +95,8 @@ async fn serve_until_signal(
     supervisor: &Supervisor,
     on_start: impl FnOnce(Reload),
 ) -> anyhow::Result<()> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let (stop, stopped) = watch::channel(false);
     spawn_critical("signals", async move {
         tokio::select! {
@@ -137,7 +138,8 @@ async fn serve(
     let origin = config.origin_url().map(|url| Origin::open(url, &stores)).transpose()?;
 
     let socket = Socket::new(&paths.socket());
-    let (mut stop, ready) = (stopped.clone(), paths.velod_ready());
+    let mut stop = stopped.clone();
+    let ready = paths.velod_ready();
     let velod_addresses = tokio::select! {
         velod_addresses = wait_for_velod(&socket, &ready, identity.node) => velod_addresses?,
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
@@ -342,7 +344,8 @@ async fn wait_for_velod(
     ready_file: &Path,
     local_node: NodeId,
 ) -> anyhow::Result<Vec<SocketAddr>> {
-    let (mut has_logged, started) = (false, Instant::now());
+    let mut has_logged = false;
+    let started = Instant::now();
     loop {
         match socket.hello().await {
             Ok(node) if node != local_node => {

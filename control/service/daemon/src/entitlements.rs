@@ -217,7 +217,8 @@ impl Entitlements {
         right: Right,
         mut wanted: HashSet<BlobId>,
     ) -> HashMap<BlobId, ObjectId> {
-        let (deadline, mut found) = (tokio::time::Instant::now() + SEARCH_TIMEOUT, HashMap::new());
+        let deadline = tokio::time::Instant::now() + SEARCH_TIMEOUT;
+        let mut found = HashMap::new();
         for is_recent in [true, false] {
             let mut versions = match is_recent {
                 _ if wanted.is_empty() => break,

@@ -69,7 +69,8 @@ pub(crate) async fn open_endpoints(
         let Some(listen) = listen else { return anyhow::Ok(None) };
         let listener = TcpListener::bind(listen).await;
         let listener = listener.with_context(|| format!("{setting}: cannot listen on {listen}"))?;
-        let (address, mut stop) = (listener.local_addr()?, stop.clone());
+        let address = listener.local_addr()?;
+        let mut stop = stop.clone();
         let router = router(Arc::clone(services), HostNames::new(config));
         velo_runtime::spawn_critical(
             setting,

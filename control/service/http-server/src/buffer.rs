@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn bodies_share_one_budget_until_they_are_dropped() {
         let budget = Arc::new(Semaphore::new(10));
-        let (mut first, mut second) = (Buffer::new(&budget, 8), Buffer::new(&budget, 10));
+        let mut first = Buffer::new(&budget, 8);
+        let mut second = Buffer::new(&budget, 10);
         assert!(first.append(b"1234").is_ok() && first.append(b"5678").is_ok());
         assert!(matches!(first.append(b"9"), Err(BufferError::TooLarge(8))));
         assert!(matches!(second.append(b"abc"), Err(BufferError::Busy)));

@@ -132,7 +132,9 @@ pub fn chunks(
     let chunk_bytes = if open_blob.complete { sendfile::MAX_RANGE_BYTES } else { PIECE_BYTES };
     futures_util::stream::try_unfold((byte_range.start, 0), move |(position, ready_end)| {
         // Holding the open blob keeps its transfer running.
-        let (open_blob, end, queue) = (Arc::clone(&open_blob), byte_range.end, queue.clone());
+        let open_blob = Arc::clone(&open_blob);
+        let end = byte_range.end;
+        let queue = queue.clone();
         async move {
             if position >= end {
                 return Ok(None);
@@ -187,8 +189,8 @@ impl ContentReader {
         Ok(match packed {
             Some((pack, offset_bytes)) => self.read_packed(id, pack, offset_bytes, entry).await?,
             None => {
-                let (size, range) =
-                    (Some(entry.size_bytes), needed_range(method, headers, Some(entry.size_bytes)));
+                let size = Some(entry.size_bytes);
+                let range = needed_range(method, headers, Some(entry.size_bytes));
                 Content::Stored(self.open_range(as_blob(entry.blob), size, range).await?)
             }
         })

@@ -91,7 +91,8 @@ pub fn open_port(
     names: HostNames,
     format_error: fn(ApiError) -> Response,
 ) -> Router {
-    let (requests, refused) = (metrics.http_requests.clone(), metrics.http_refused.clone());
+    let requests = metrics.http_requests.clone();
+    let refused = metrics.http_refused.clone();
     let port = OpenPort { names, requests, refused, format_error };
     router.layer(from_fn_with_state(port, guard_open_port))
 }

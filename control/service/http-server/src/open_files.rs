@@ -77,7 +77,8 @@ mod tests {
     #[test]
     fn a_file_is_cached_while_it_is_open_and_unchanged() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (path, blob) = (folder.path().join("file"), BlobId::of(b"x"));
+        let path = folder.path().join("file");
+        let blob = BlobId::of(b"x");
         let create = || {
             let file = File::create(&path).expect("a file");
             file.set_len(MIN_BYTES).expect("sparse");

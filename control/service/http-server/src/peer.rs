@@ -53,7 +53,8 @@ impl ConnectionAddresses {
         }
         // Any interface, and no cookie.
         request.extend([0; 4].into_iter().chain([0xff; 8]));
-        let (kind, protocol) = (SocketType::DGRAM, Some(netlink::SOCK_DIAG));
+        let kind = SocketType::DGRAM;
+        let protocol = Some(netlink::SOCK_DIAG);
         let socket =
             rustix::net::socket_with(AddressFamily::NETLINK, kind, SocketFlags::CLOEXEC, protocol).ok()?;
         rustix::net::send(&socket, &request, SendFlags::empty()).ok()?;

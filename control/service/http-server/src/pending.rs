@@ -76,7 +76,8 @@ impl JobGuard {
     /// Starts a job. It is cleaned up even if this future is dropped.
     async fn start(blob: &PendingBlob, size: Option<u64>, extent: Extent) -> Result<Self, VelodError> {
         let (sender, receiver) = oneshot::channel();
-        let (velod, transfers) = (blob.velod.clone(), Arc::clone(&blob.transfers));
+        let velod = blob.velod.clone();
+        let transfers = Arc::clone(&blob.transfers);
         let tree = blob.tree.filter(|_| extent == Extent::Whole);
         let fetch = Fetch {
             roots: [(blob.root, size)].into_iter().chain(tree.map(|tree| (tree, None))).collect(),
@@ -106,8 +107,10 @@ impl Drop for JobGuard {
         if tokio::runtime::Handle::try_current().is_err() {
             return;
         }
-        let (velod, transfers) = (self.velod.clone(), Arc::clone(&self.transfers));
-        let (job, is_kept) = (self.job, self.is_kept);
+        let velod = self.velod.clone();
+        let transfers = Arc::clone(&self.transfers);
+        let job = self.job;
+        let is_kept = self.is_kept;
         velo_runtime::spawn(async move {
             let keep_running =
                 is_kept && transfers.job(job).await.is_ok_and(|status| status.state != JobState::Waiting);

@@ -192,7 +192,9 @@ impl ContentReader {
             return Ok(opened);
         }
         let mut started = Instant::now();
-        let (mut progressed_at, mut last_progress, mut delay) = (started, None, POLL_INTERVALS[0]);
+        let mut progressed_at = started;
+        let mut last_progress = None;
+        let mut delay = POLL_INTERVALS[0];
         let mut busy_at = started;
         let mut chosen = None;
         loop {
@@ -254,7 +256,8 @@ impl ContentReader {
             if *extent == Extent::Pieces {
                 self.velod.want(root.blob, std::iter::once(offset..offset + 1).collect()).await?;
             }
-            let (status, jobs) = (jobs.find(id), &jobs.jobs);
+            let status = jobs.find(id);
+            let jobs = &jobs.jobs;
             let is_reading_origin = self.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
             let has_source = !self.transfers.pulls.sources(id).is_empty() || is_reading_origin;
             let latest = ProgressSnapshot {
@@ -371,7 +374,8 @@ impl OpenBlob {
         (file, offset, size, complete): (Arc<File>, u64, u64, bool),
         pending: Option<(Arc<PendingBlob>, Extent)>,
     ) -> Self {
-        let (modified, position) = (modified(&file), (file, offset).into());
+        let modified = modified(&file);
+        let position = (file, offset).into();
         Self {
             blob,
             position,
@@ -455,7 +459,8 @@ impl OpenBlob {
     /// again.
     async fn reopen_if_replaced(&self, velod: &Velod) -> Result<(), VelodError> {
         let (latest, offset, ..) = velod.open(self.blob, true).await?;
-        let (latest, mut position) = (File::from(latest), self.position.lock());
+        let latest = File::from(latest);
+        let mut position = self.position.lock();
         let current = check_current(&position.0, latest.try_clone().ok().map(Into::into), &self.blob);
         current.inspect_err(|_| *position = (Arc::new(latest), offset)).map_err(VelodError::Refused)
     }

@@ -310,7 +310,8 @@ mod tests {
         let (mut client, _) = listener.accept().await.expect("a connection");
         let file = tempfile::tempfile().expect("a file");
         file.set_len(3 * MIN_RANGE_BYTES).expect("sparse");
-        let (file, ranges) = (Arc::new(file), SendfileQueue::default());
+        let file = Arc::new(file);
+        let ranges = SendfileQueue::default();
         let [_, second] =
             [0, MIN_RANGE_BYTES].map(|offset| ranges.add(&file, offset, MIN_RANGE_BYTES as usize));
         let mut socket = Socket { stream, ranges };
@@ -360,7 +361,8 @@ mod tests {
     fn decode_chunked(response: &[u8]) -> Vec<u8> {
         let end =
             response.windows(4).position(|window| window == b"\r\n\r\n").expect("the end of the headers") + 4;
-        let (mut rest, mut content) = (&response[end..], Vec::new());
+        let mut rest = &response[end..];
+        let mut content = Vec::new();
         loop {
             let line = rest.iter().position(|byte| *byte == b'\r').expect("a length");
             let length = std::str::from_utf8(&rest[..line]).expect("text");

@@ -134,7 +134,8 @@ async fn serve_connection(
     let socket = Socket { stream, ranges: ranges.clone() };
     let service = service_fn(move |request: Request<Incoming>| {
         let request = prepare(request);
-        let (ranges, mut router) = (ranges.clone(), router.clone());
+        let ranges = ranges.clone();
+        let mut router = router.clone();
         // A router is always ready.
         async move { ranges.scope(router.call(request)).await }
     });

@@ -49,7 +49,8 @@ impl Tls {
     }
 
     pub(super) fn acceptor(&self) -> TlsAcceptor {
-        let (times, mut loaded) = (modified(&self.files), self.loaded.lock());
+        let times = modified(&self.files);
+        let mut loaded = self.loaded.lock();
         if std::mem::replace(&mut loaded.0, times) != times {
             match load(&self.files) {
                 Ok(acceptor) => loaded.1 = acceptor,

@@ -88,7 +88,8 @@ pub fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
     while let Some(source) = innermost.source() {
         innermost = source;
     }
-    let (url, reason) = (url.to_owned(), innermost.to_string());
+    let url = url.to_owned();
+    let reason = innermost.to_string();
     if error.is_builder() {
         return RemoteError::Url(format!("`{url}` is not a usable URL: {reason}"));
     }

@@ -128,7 +128,9 @@ impl Health {
 
     /// Records the outcome of a request that began at `started`.
     pub fn record(&self, signal: Signal, started: Instant) {
-        let (mut state, now, server) = (STATE.lock(), Instant::now(), &self.server);
+        let mut state = STATE.lock();
+        let now = Instant::now();
+        let server = &self.server;
         let (pause, caller) = match signal {
             Signal::Unrelated => return,
             Signal::Up => {
@@ -156,7 +158,8 @@ impl Health {
 
     /// Returns the rest of the current probe, or `None` if the server is not silent.
     fn probe_time(&self) -> Option<Duration> {
-        let (fault, now) = (self.fault().filter(|fault| fault.is_silent)?, Instant::now());
+        let fault = self.fault().filter(|fault| fault.is_silent)?;
+        let now = Instant::now();
         let probed_at = fault.probed_at.filter(|at| now - *at < PROBE_INTERVAL).unwrap_or(now);
         STATE.lock().faults.insert(self.server.clone(), Fault { probed_at: Some(probed_at), ..fault });
         Some((probed_at + PROBE_WINDOW).saturating_duration_since(now))
@@ -170,7 +173,9 @@ impl Health {
         classify: impl FnOnce(&T) -> Signal,
         stored: impl FnOnce(Outage) -> Stored,
     ) -> T {
-        let (mut request, started, pause) = (pin!(request), Instant::now(), self.pause());
+        let mut request = pin!(request);
+        let started = Instant::now();
+        let pause = self.pause();
         let patience = if pause.is_some() { Duration::ZERO } else { self.probe_time().unwrap_or(PATIENCE) };
         if !patience.is_zero()
             && let Ok(result) = timeout(patience, &mut request).await
@@ -202,10 +207,11 @@ mod tests {
 
     /// Returns whether the stored result was used, and the seconds that the call took.
     async fn ask(health: &Health, signal: Signal, delay_s: u64, is_stored: bool) -> (bool, u64) {
-        let (started, request) = (Instant::now(), async {
+        let started = Instant::now();
+        let request = async {
             tokio::time::sleep(Duration::from_secs(delay_s)).await;
             false
-        });
+        };
         let result = health.ask_or_recall(request, |_| signal, |_| async { is_stored.then_some(true) }).await;
         (result, started.elapsed().as_secs())
     }

@@ -225,7 +225,8 @@ impl HttpFile {
         {
             return Err(RemoteError::NoRange(self.url.clone()));
         }
-        let (url, is_framed) = (self.url.clone(), has_framing(&response));
+        let url = self.url.clone();
+        let is_framed = has_framing(&response);
         let digest = if wants_checksum { self.or_etag(Digest::of_body, &response) } else { Digest::none() };
         let chunks = response.bytes_stream().map_err(move |error| failed(&url, &error)).boxed();
         Ok(ResponseBody { chunks: digest.verify(chunks, &self.url), has_framing: is_framed })

@@ -90,7 +90,8 @@ impl Login {
             let reason = "the registry names no token server with HTTPS".to_owned();
             return Err(RemoteError::Failed { url: url.to_owned(), reason });
         };
-        let (mut target, default_scope) = (realm.clone(), format!("repository:{name}:pull"));
+        let mut target = realm.clone();
+        let default_scope = format!("repository:{name}:pull");
         let scopes = challenge.get("scope").unwrap_or(&default_scope).split(' ');
         target
             .query_pairs_mut()
@@ -131,7 +132,8 @@ impl RequestSigner for Login {
         mut headers: HeaderMap,
     ) -> Result<Response, RemoteError> {
         headers.entry(ACCEPT_ENCODING).or_insert(HeaderValue::from_static("identity"));
-        let (url, authorization) = (file.url(), self.authorization.as_deref());
+        let url = file.url();
+        let authorization = self.authorization.as_deref();
         let request = || client().request(method.clone(), url).headers(headers.clone());
         let has_token = authorization.is_some_and(|value| value.starts_with("Bearer "));
         let Some((name, slot)) = self.repository.as_ref().filter(|_| !has_token) else {

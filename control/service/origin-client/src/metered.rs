@@ -86,7 +86,8 @@ impl Metering {
         }
         let unknown = || Arc::new(tokio::sync::Mutex::new(HubLocation::Unknown));
         let location = Arc::clone(locations.entry((account, file)).or_insert_with(unknown));
-        let (budget, limited) = (Arc::clone(&self.budget), Arc::clone(&self.has_rate_limit));
+        let budget = Arc::clone(&self.budget);
+        let limited = Arc::clone(&self.has_rate_limit);
         MeteredFile {
             url: url.to_owned(),
             token: token.map(str::to_owned),
@@ -121,7 +122,8 @@ fn remaining_quota(response: &Response) -> Option<(u64, u64)> {
 impl MeteredFile {
     /// Sends a GET to the file's storage URL, and resolves that URL first if necessary.
     pub(super) async fn send(&self, headers: HeaderMap) -> Result<Response, RemoteError> {
-        let (mut refused, mut attempts_left) = (None, MAX_ATTEMPTS);
+        let mut refused = None;
+        let mut attempts_left = MAX_ATTEMPTS;
         loop {
             let mut location = self.location.lock().await;
             if let HubLocation::Redirect(address) = &*location
@@ -137,7 +139,8 @@ impl MeteredFile {
                 refused = Some(hash(&address));
                 continue;
             }
-            let (account, file) = (self.account, self.file);
+            let account = self.account;
+            let file = self.file;
             match self.budget.request(HubRequest::Permit { account, file, refused }).await {
                 HubResponse::Redirect(address) => {
                     *location = HubLocation::Redirect(address);
@@ -283,7 +286,8 @@ mod tests {
     }
 
     async fn read(remote: &Remote) -> Vec<u8> {
-        let (ranges, size) = (Ranges::new(remote.clone(), VersionCheck::Hash, Arc::default()), SIZE as u64);
+        let ranges = Ranges::new(remote.clone(), VersionCheck::Hash, Arc::default());
+        let size = SIZE as u64;
         let mut chunks: Vec<bytes::Bytes> = Vec::new();
         for start in (0..size).step_by(4 << 20) {
             let range = ranges.read(start..size.min(start + (4 << 20)));
@@ -302,7 +306,8 @@ mod tests {
                 false => file(&request, &vec![7; SIZE], &[]),
             }
         });
-        let (storage, hub_requests) = (storage.await, Arc::new(AtomicUsize::new(0)));
+        let storage = storage.await;
+        let hub_requests = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&hub_requests);
         let hub = serve(move |request| {
             assert_eq!(request.header(header::AUTHORIZATION), "Bearer secret");
@@ -358,9 +363,11 @@ mod tests {
             0 => (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, "1")]).into_response(),
             _ => file(&request, &vec![7; SIZE], &[]),
         });
-        let (url, started) = (hub.await, Instant::now());
+        let url = hub.await;
+        let started = Instant::now();
         let metering = Metering::new(Arc::new(LocalBudget::default()));
-        let (one, other) = (remote(&metering, &format!("{url}/a")), remote(&metering, &format!("{url}/b")));
+        let one = remote(&metering, &format!("{url}/a"));
+        let other = remote(&metering, &format!("{url}/b"));
         let request = async {
             // By then the first request has received its 429.
             tokio::time::sleep(Duration::from_millis(300)).await;

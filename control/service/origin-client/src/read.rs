@@ -196,7 +196,8 @@ impl PlainDownload {
     async fn restart(&mut self) -> Result<ResponseBody, RemoteError> {
         let ResponseBody { mut chunks, has_framing: is_framed } =
             self.remote.open(None, &self.expected).await?;
-        let (mut bytes_to_skip, mut hash) = (self.delivered_bytes, blake3::Hasher::new());
+        let mut bytes_to_skip = self.delivered_bytes;
+        let mut hash = blake3::Hasher::new();
         let mut rest = Bytes::new();
         while bytes_to_skip > 0 {
             let changed = || RemoteError::Changed(self.remote.url().to_owned());

@@ -182,7 +182,8 @@ mod tests {
             (true, connection_error(), 40, 60),
             (false, connection_error(), 1, 3),
         ] {
-            let (started, mut retries) = (Instant::now(), RetryBudget::new(has_received_data));
+            let started = Instant::now();
+            let mut retries = RetryBudget::new(has_received_data);
             let mut tries = 0;
             while retries.wait(error.clone()).await.is_ok() {
                 tries += 1;

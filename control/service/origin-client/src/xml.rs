@@ -84,7 +84,8 @@ impl ErrorDocument {
         let error =
             Element::parse(std::str::from_utf8(body).ok()?).filter(|error| error.name() == "Error")?;
         let text = |name| error.get(name).unwrap_or_default().trim().to_owned();
-        let (code, mut message) = (text("Code"), text("Message"));
+        let code = text("Code");
+        let mut message = text("Message");
         let class = text("StorageClass");
         if !class.is_empty() {
             message = format!("{message} (storage class {class})").trim_start().to_owned();

@@ -61,8 +61,8 @@ pub struct Checkouts {
 
 impl Checkouts {
     pub(super) fn new(velod: Velod, mirrors: Arc<Mirrors>, temporary_dir: PathBuf) -> Self {
-        let (last, permits) =
-            (Mutex::new(LruCache::new(MAX_REMEMBERED)), Arc::new(Semaphore::new(MAX_BUILDS)));
+        let last = Mutex::new(LruCache::new(MAX_REMEMBERED));
+        let permits = Arc::new(Semaphore::new(MAX_BUILDS));
         Self { velod, mirrors, temporary_dir, last, locks: KeyedLock::default(), permits }
     }
 
@@ -86,7 +86,8 @@ impl Checkouts {
             self.mirrors.fetch_lfs_files(upstream, lfs_files).await?;
         }
         let guard = self.locks.lock(&git.dir().to_string_lossy()).await;
-        let (this, permit) = (Arc::clone(self), Arc::clone(&self.permits).acquire_owned().await);
+        let this = Arc::clone(self);
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
         let build = move || {
             let _held = (guard, permit);
             Ok(Handle::current().block_on(this.build(&git, files)))
@@ -115,8 +116,9 @@ impl Checkouts {
             }
         }
         let _working_set = Hold::working_set(&self.velod).await;
-        let (mut writer, mut reader, mut open_pack) =
-            (TreeWriter::new(&self.velod), BlobReader::new(git)?, None);
+        let mut writer = TreeWriter::new(&self.velod);
+        let mut reader = BlobReader::new(git)?;
+        let mut open_pack = None;
         let mut overflow = tempfile::tempfile_in(&self.temporary_dir)?;
         for file in &files {
             // Such a path could install hooks in the destination. Git refuses it too.

@@ -45,7 +45,8 @@ impl Exporter {
         refs: &Refs,
         previous: Option<&Snapshot>,
     ) -> Result<SizedBlob, RepositoryError> {
-        let (git, tips) = (repository.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
+        let git = repository.git.clone();
+        let tips = refs.values().copied().collect::<BTreeSet<Oid>>();
         let list_files = move || {
             Ok((
                 ObjectStore::new(&git).export_object_files(&tips.into_iter().collect::<Vec<_>>())?,
@@ -170,7 +171,8 @@ impl Exporter {
         if wanted.is_empty() {
             return Ok((None, Vec::new()));
         }
-        let (git, dir) = (repository.git.clone(), self.cluster.paths.repositories_dir());
+        let git = repository.git.clone();
+        let dir = self.cluster.paths.repositories_dir();
         let packed = blocking(move || {
             let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
             let file = tempfile::tempfile_in(&dir).map_err(io)?;

@@ -61,7 +61,9 @@ impl Hooks {
         // The hook of version 0.1.0 is removed by the call after the installation.
         let may_have_legacy_hook = path.join("hooks/reference-transaction").exists();
         let is_replica = !repository.git.dir().is_symlink();
-        let (git, node, name) = (Git::new(path), self.hook_node(), repository.name.clone());
+        let git = Git::new(path);
+        let node = self.hook_node();
+        let name = repository.name.clone();
         let installed = blocking(move || {
             if is_replica && !git.dir().join("velo").exists() {
                 restrict_access(git.dir())?;
@@ -75,7 +77,8 @@ impl Hooks {
         let installed = match installed.await {
             // The repository was removed concurrently, so the installation is undone.
             Ok((_, git)) if self.heads.get(&repository.name).is_err() => {
-                let (data_dir, name) = (self.hook_node().data_dir, repository.name.clone());
+                let data_dir = self.hook_node().data_dir;
+                let name = repository.name.clone();
                 blocking(move || remove_hook(&git, &data_dir, &name)).await.map(|()| false)
             }
             result => result.map(|(changed, _)| changed),

@@ -157,7 +157,8 @@ impl Intents {
         id: BlobId,
         changes: Vec<(String, Option<Oid>, Option<Oid>)>,
     ) -> IntentKey {
-        let (key, pid) = (key_of(id), std::process::id());
+        let key = key_of(id);
+        let pid = std::process::id();
         let process = start_time(pid).map(|started_at| (pid, started_at));
         let intent = Intent { logged: true, is_in_process: true, ..Intent::new(process, changes) };
         self.active.insert(key, intent);

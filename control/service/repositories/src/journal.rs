@@ -91,7 +91,8 @@ impl Journal {
             unfinished.map(|(key, intent)| (*key, intent.clone())).collect()
         };
         for (key, intent) in &dead {
-            let (git, changes) = (repository.git.clone(), intent.changes.clone());
+            let git = repository.git.clone();
+            let changes = intent.changes.clone();
             let transaction_age = intent.age();
             let finished = blocking(move || {
                 let names: Vec<&str> = changes.iter().map(|(name, ..)| name.as_str()).collect();

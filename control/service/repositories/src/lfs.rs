@@ -29,7 +29,8 @@ pub(super) async fn verify(
             .await?;
         store.install_lfs_files(&repository.git, &missing).await
     };
-    let (mut problems, git) = (Vec::new(), repository.git.clone());
+    let mut problems = Vec::new();
+    let git = repository.git.clone();
     if !missing.is_empty()
         && let Err(error) = restore.await
     {
@@ -53,6 +54,7 @@ pub(super) async fn verify(
 /// Reports files that never reached Velo. They are not damage, because another server may have them.
 pub(super) async fn warning(git: Git) -> Option<String> {
     let missing = blocking(move || CommitFiles::missing_lfs_files(&git)).await.ok()?;
-    let (first, count) = (missing.first()?.oid, plural::count(missing.len() as u64, "Git LFS file"));
+    let first = missing.first()?.oid;
+    let count = plural::count(missing.len() as u64, "Git LFS file");
     Some(format!("the default branch needs {count} that Velo does not have, such as {first}"))
 }

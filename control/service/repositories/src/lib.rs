@@ -378,8 +378,9 @@ impl Repositories {
         // Refs with a transaction in progress may differ.
         let mut pending_refs = repository.intents.lock().pending();
         pending_refs.extend(repository.intents.lock().logged_ahead());
-        let (git, logged_refs, conflict_prefix) =
-            (repository.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
+        let git = repository.git.clone();
+        let logged_refs = log.refs.clone();
+        let conflict_prefix = format!("{CONFLICTS}{}/", self.node.short());
         let differing = blocking(move || Ok(RefChange::between(&logged_refs, &git.refs(None)?))).await?;
         drop(log);
         pending_refs.extend(repository.intents.lock().pending());
@@ -403,7 +404,8 @@ impl Repositories {
         &self,
         name: &RepositoryName,
     ) -> Result<BTreeMap<LfsOid, LfsFile>, RepositoryError> {
-        let (head, repository) = (self.heads.get(name)?, self.registry.get_or_insert(name));
+        let head = self.heads.get(name)?;
+        let repository = self.registry.get_or_insert(name);
         let mut log = repository.log.lock().await;
         self.follower.ensure_loaded(&repository, &mut log, head).await?;
         self.follower.store.logged_lfs_files(&log).await

@@ -328,7 +328,8 @@ impl LogStore {
         lfs_files: &[LfsFile],
     ) -> Result<(), RepositoryError> {
         for LfsFile { oid, content } in lfs_files.iter().copied() {
-            let ((file, offset_bytes), git) = (self.open_blob(content.blob).await?, git.clone());
+            let (file, offset_bytes) = self.open_blob(content.blob).await?;
+            let git = git.clone();
             blocking(move || LfsStore::new(&git).insert(oid, &file, offset_bytes, content.size_bytes))
                 .await?;
         }

@@ -77,8 +77,9 @@ impl Objects {
             let (file, offset_bytes) = self.store.open_blob(content.blob).await?;
             sources.push(Source { file, offset_bytes });
         }
-        let (path, hook, check) =
-            (repository.git.dir().to_owned(), self.hooks.hook_node(), self.check_first_copy);
+        let path = repository.git.dir().to_owned();
+        let hook = self.hooks.hook_node();
+        let check = self.check_first_copy;
         if path.is_symlink() && !path.exists() {
             return Err(RepositoryError::Refused(format!(
                 "the repository that {path} links to is gone: restore it, or delete the link so that this node fetches its own copy",

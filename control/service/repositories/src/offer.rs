@@ -136,7 +136,8 @@ impl Offers {
         let last = log.last.as_ref().ok_or_else(|| RepositoryError::NoLocalCopy(repository.name.clone()))?;
         let (pack, mut lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
         lfs_files.extend(uploads);
-        let (sequence, predecessors) = (last.update.sequence + 1, log.predecessors());
+        let sequence = last.update.sequence + 1;
+        let predecessors = log.predecessors();
         let update = Update {
             epoch: head.epoch,
             sequence,
@@ -301,7 +302,8 @@ impl Offers {
         id: BlobId,
         is_conflict_offer: bool,
     ) -> Result<BlobId, RepositoryError> {
-        let (head, repository) = (self.heads.get(name)?, self.registry.get_or_insert(name));
+        let head = self.heads.get(name)?;
+        let repository = self.registry.get_or_insert(name);
         if head.primary != self.node {
             return Err(self.heads.not_primary(name, head.primary));
         }
@@ -373,7 +375,8 @@ impl Offers {
         self.heads.head_as_primary(name)?;
         if log_ahead {
             // This follows the intent, which keeps other pushes from changing the refs afterwards.
-            let (git, checked) = (repository.git.clone(), changes.clone());
+            let git = repository.git.clone();
+            let checked = changes.clone();
             blocking(move || git.dry_run_changes(&checked)).await?;
             self.pushes.log_ahead(&repository, &intended, Some(from)).await?;
         }

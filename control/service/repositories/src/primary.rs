@@ -266,7 +266,8 @@ impl Primary {
         let mut log = repository.log.lock().await;
         let head = self.heads.head_as_primary(&repository.name)?;
         self.follower.ensure_loaded(repository, &mut log, head).await?;
-        let (logged, mut lfs_files) = (self.store.logged_lfs_files(&log).await?, Vec::new());
+        let logged = self.store.logged_lfs_files(&log).await?;
+        let mut lfs_files = Vec::new();
         for oid in present {
             if !logged.contains_key(&oid) {
                 let stored = LfsStore::new(&repository.git).open(oid)?.into_iter().collect();
@@ -295,7 +296,8 @@ impl Primary {
         pending: &BTreeSet<String>,
     ) -> Result<(), RepositoryError> {
         let read = || {
-            let (git, names) = (repository.git.clone(), reported.clone());
+            let git = repository.git.clone();
+            let names = reported.clone();
             blocking(move || {
                 let names: Vec<&str> = names.iter().map(String::as_str).collect();
                 Ok((git.refs((!all).then_some(&names))?, git.head()))
@@ -347,7 +349,8 @@ impl Primary {
         let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
         let last = &log.last.as_ref().expect("the log is loaded").update;
         let draft = UpdateDraft { head: head_target, pack, lfs_files, changes, ..UpdateDraft::after(last) };
-        let (refs, head) = (draft.changes.len(), self.heads.head_as_primary(&repository.name)?);
+        let refs = draft.changes.len();
+        let head = self.heads.head_as_primary(&repository.name)?;
         self.append(repository, log, Some(head), draft).await?;
         self.metrics.pushed_pack_bytes.inc_by(pack.map_or(0, |pack| pack.size_bytes));
         let last = log.last.as_ref().expect("just written");
@@ -387,7 +390,8 @@ impl Primary {
         let head = self.heads.head_as_primary(&repository.name)?;
         let last = log.last.clone().expect("the log is loaded");
         let previous = self.store.read_snapshot(&repository.name, last.update.snapshot.blob).await.ok();
-        let (format, head_target) = (last.update.format, &last.update.head);
+        let format = last.update.format;
+        let head_target = &last.update.head;
         let snapshot = self
             .exporter
             .write_snapshot(

@@ -120,7 +120,8 @@ impl Problems {
 }
 
 fn of_copy(repository: &LocalRepository, is_primary: bool) -> Vec<(Severity, String)> {
-    let (name, path) = (&repository.name, repository.git.dir());
+    let name = &repository.name;
+    let path = repository.git.dir();
     let mut problems = Vec::new();
     if is_primary && !path.is_dir() {
         let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
@@ -135,8 +136,8 @@ fn of_copy(repository: &LocalRepository, is_primary: bool) -> Vec<(Severity, Str
     }
     let state = repository.state.lock();
     if let Some((missing, total)) = state.lost_refs.filter(|_| is_primary) {
-        let (total, have) =
-            (plural::count(total as u64, "ref"), plural::agree(missing as u64, "has", "have"));
+        let total = plural::count(total as u64, "ref");
+        let have = plural::agree(missing as u64, "has", "have");
         problems.push((
                     Severity::Error,
                     format!(

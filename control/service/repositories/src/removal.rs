@@ -39,7 +39,8 @@ impl Cleanup {
         let Some(no_additions) = self.registry.try_block_additions().map(Arc::new) else { return };
         let removed = self.registry.take_removed(|name| self.heads.removed_by(name));
         for (writer, repository) in removed {
-            let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
+            let this = Arc::clone(self);
+            let no_additions = Arc::clone(&no_additions);
             velo_runtime::spawn(async move {
                 let _no_additions = no_additions;
                 let mut log = repository.log.lock().await;
@@ -65,9 +66,11 @@ impl Cleanup {
             *log = logged;
         }
         let is_replica = log.last.as_ref().is_some_and(|last| last.signer != self.node);
-        let (git, keep) = (repository.git.clone(), primary == self.node || !is_replica);
-        let (logged, name, data_dir) =
-            (log.refs.clone(), repository.name.clone(), self.hooks.hook_node().data_dir);
+        let git = repository.git.clone();
+        let keep = primary == self.node || !is_replica;
+        let logged = log.refs.clone();
+        let name = repository.name.clone();
+        let data_dir = self.hooks.hook_node().data_dir;
         let result = blocking(move || {
             let path = git.dir();
             let ignore_missing = |result: std::io::Result<()>| match result {
@@ -184,7 +187,8 @@ impl Cleanup {
 
     /// Returns the blobs of a log, from `last` back to the first update that is not pinned.
     pub(super) async fn pinned_blobs(&self, name: &RepositoryName, last: BlobId) -> Vec<BlobId> {
-        let (mut next, mut blobs) = (Some(last), Vec::new());
+        let mut next = Some(last);
+        let mut blobs = Vec::new();
         let mut snapshot = None;
         while let Some(id) = next {
             let stat = self.velod.stat(vec![id]).await.unwrap_or_default();

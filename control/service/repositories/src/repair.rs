@@ -95,7 +95,8 @@ impl Repairs {
 
     /// Records in the repository that its refs include the log, unless some of them may not.
     pub(super) fn stamp(&self, repository: &LocalRepository, log: &Log) {
-        let (dir, name) = (repository.git.dir(), &repository.name);
+        let dir = repository.git.dir();
+        let name = &repository.name;
         let is_applied = !name.is_mirror() && repository.intents.lock().logged_ahead().is_empty();
         let Some(position) = log.position().filter(|_| is_applied && repository.is_untouched()) else {
             return;

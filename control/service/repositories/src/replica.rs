@@ -304,7 +304,8 @@ impl Follower {
         sources: &[NodeId],
     ) -> Result<Option<UpdatePlan>, RepositoryError> {
         let Some(mut local_update) = log.last.clone() else { return Ok(None) };
-        let (mut base, mut undone) = (log.refs.clone(), BTreeSet::new());
+        let mut base = log.refs.clone();
+        let mut undone = BTreeSet::new();
         loop {
             match chain.ancestry(Some(local_update.position())) {
                 Ancestry::Continues => break,

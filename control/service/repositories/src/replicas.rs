@@ -132,7 +132,8 @@ impl ReplicaStore {
     ) -> Vec<Candidate> {
         let zones = repository.state.lock().zones.clone();
         let candidate = |entry: &RosterEntry| {
-            let (node, record) = (entry.member.node(), &entry.member.record);
+            let node = entry.member.node();
+            let record = &entry.member.record;
             let keeps_copy = record.is_target() && (zones.is_empty() || zones.contains(&record.zone));
             let is_recorded = recorded.contains(node);
             let is_absent = if is_recorded {

@@ -176,7 +176,8 @@ impl Scheduler {
     ) -> Result<(), RepositoryError> {
         if scan {
             // The fingerprint precedes the scan, so that no change falls between them.
-            let (has_hooks, git) = (self.hooks.refresh(repository).await, repository.git.clone());
+            let has_hooks = self.hooks.refresh(repository).await;
+            let git = repository.git.clone();
             let fingerprint = blocking(move || Ok(Fingerprint::capture(git.dir()))).await.ok().flatten();
             repository.state.lock().idle =
                 fingerprint.filter(|_| has_hooks).map(|files| (head, Arc::new(files)));
@@ -300,7 +301,8 @@ impl Scheduler {
         if scan {
             self.cleanup.release_former_logs(repository).await?;
             // Mirrors are repacked together with their bitmaps.
-            let (git, is_mirror) = (repository.git.clone(), repository.name.is_mirror());
+            let git = repository.git.clone();
+            let is_mirror = repository.name.is_mirror();
             let repack = move |git: &Git| if is_mirror { Ok(()) } else { git.repack_if_needed() };
             blocking(move || repack(&git).and_then(|()| ObjectIndex::new(&git).refresh())).await?;
         }

@@ -88,7 +88,8 @@ pub(super) struct StatusReporter {
 
 impl StatusReporter {
     pub(super) fn track_absent_members(&self) {
-        let (roster, mut absent) = (self.cluster.roster(), self.absent.lock());
+        let roster = self.cluster.roster();
+        let mut absent = self.absent.lock();
         let entries = roster.iter().filter(|entry| {
             !entry.member.record.left && entry.member.record.is_target() && !self.cluster.is_active(entry)
         });

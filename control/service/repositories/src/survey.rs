@@ -56,8 +56,8 @@ impl Survey {
         // A damaged copy reports sequence 0, so that a failover of 0.16.0 skips it.
         let sequence = if state.damage.is_some() { 0 } else { state.sequence };
         let lost = state.lost_refs.map(|(missing, total)| {
-            let (total, have) =
-                (plural::count(total as u64, "ref"), plural::agree(missing as u64, "has", "have"));
+            let total = plural::count(total as u64, "ref");
+            let have = plural::agree(missing as u64, "has", "have");
             format!("{missing} of {total} {have} disappeared here without a push; the replicas keep them")
         });
         let problems = [

@@ -56,10 +56,8 @@ async fn pair() -> Pair {
 
 async fn pair_of(nodes: Vec<Node>) -> Pair {
     let name = "x".parse().expect("a name");
-    let (origin, copy) = (
-        nodes[0].services.repositories.repository_path(&name),
-        nodes[1].services.repositories.repository_path(&name),
-    );
+    let origin = nodes[0].services.repositories.repository_path(&name);
+    let copy = nodes[1].services.repositories.repository_path(&name);
     std::fs::create_dir_all(&origin).expect("a folder");
     git(&origin, &["init", "-q", "--bare", "-b", "main", "."]);
     commit(&origin, "one");
@@ -95,7 +93,8 @@ impl Pair {
 
     /// Publishes an invalid update, and returns the replica's error.
     async fn publish_invalid(&self, corrupt: impl FnOnce(&mut Update)) -> String {
-        let (name, before) = ("x".parse().expect("a name"), git(&self.copy, &["for-each-ref"]));
+        let name = "x".parse().expect("a name");
+        let before = git(&self.copy, &["for-each-ref"]);
         let primary: &Arc<Services> = &self.nodes[0].services;
         let last = primary
             .repositories

@@ -31,7 +31,9 @@ pub struct Transaction {
 fn parse_changes(lines: &str) -> Vec<(String, Option<Oid>, Option<Oid>)> {
     let parse_line = |line: &str| {
         let mut words = line.splitn(3, ' ');
-        let (old, new, name) = (words.next()?, words.next()?, words.next()?);
+        let old = words.next()?;
+        let new = words.next()?;
+        let name = words.next()?;
         // Symbolic values do not parse and are skipped. Every update checks those refs.
         Some((name.to_owned(), Oid::parse_optional(old).ok()?, Oid::parse_optional(new).ok()?))
     };
@@ -134,7 +136,8 @@ mod tests {
 
     #[test]
     fn parses_the_input_of_the_hook() {
-        let (zero, one) = ("0".repeat(40), "1".repeat(40));
+        let zero = "0".repeat(40);
+        let one = "1".repeat(40);
         let lines = format!(
             "{zero} {one} refs/heads/a b\n{one} {zero} refs/tags/x\n{zero} {one} HEAD\nref:refs/heads/a ref:refs/heads/b HEAD\n\n"
         );

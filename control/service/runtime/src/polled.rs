@@ -31,7 +31,9 @@ impl<K: Clone + Eq + Hash + Send + 'static, T: Clone + Send + Sync + 'static> Po
         work: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
         let start = || {
-            let ((sender, receiver), tasks, key) = (watch::channel(None), Arc::clone(&self.0), key.clone());
+            let (sender, receiver) = watch::channel(None);
+            let tasks = Arc::clone(&self.0);
+            let key = key.clone();
             let own = receiver.clone();
             crate::task::spawn(async move {
                 sender.send_replace(Some(work.await));
@@ -61,7 +63,8 @@ mod tests {
 
     #[tokio::test]
     async fn requests_share_a_task_until_one_has_its_result() {
-        let (tasks, long) = (PolledTasks::default(), Duration::from_secs(60));
+        let tasks = PolledTasks::default();
+        let long = Duration::from_secs(60);
         let (sender, receiver) = tokio::sync::oneshot::channel();
         assert_eq!(tasks.poll("a", Duration::ZERO, async { receiver.await.expect("sent") }).await, None);
         assert_eq!(tasks.poll("b", long, async { 2 }).await, Some(2));

@@ -45,7 +45,9 @@ mod tests {
     /// the thread 300 µs and the link `link_us`. Coding adds 400 µs, and saves a third of the link's time.
     fn serve(link_us: u64, has_free_core: bool) -> (u64, u64) {
         record_idle(Duration::from_secs(3600));
-        let (mut coded, mut now, mut link_free_at) = (0, 0u64, 0u64);
+        let mut coded = 0;
+        let mut now = 0u64;
+        let mut link_free_at = 0u64;
         for _ in 0..10_000 {
             // The send buffer holds three pieces.
             let idle = link_free_at.saturating_sub(now + 3 * link_us);

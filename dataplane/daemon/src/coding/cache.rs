@@ -121,7 +121,8 @@ mod tests {
     fn entries_leave_by_size_and_by_age() {
         let file = tempfile::tempfile().expect("a file");
         let key = |start| PieceKey::new((BlobId::of(b""), start), 9, &file, false).expect("metadata");
-        let (cache, now) = (CodedCache::new(2 * PIECE_BYTES), Instant::now());
+        let cache = CodedCache::new(2 * PIECE_BYTES);
+        let now = Instant::now();
         let insert = |start| cache.insert(now, key(start), Codec::Lz4, &[start as u8; 5]);
         let first_address = insert(0).as_ptr();
         let being_sent = insert(1);

@@ -66,7 +66,8 @@ impl CpuLoad {
             None => Some(sample(now)),
             Some(start) if now - start.at < INTERVAL => Some(start),
             Some(start) => {
-                let (end, seconds) = (sample(now), (now - start.at).as_secs_f64());
+                let end = sample(now);
+                let seconds = (now - start.at).as_secs_f64();
                 let unused_quota = self.quota_cores - (end.process_s - start.process_s) / seconds;
                 let idle_cores = unused_quota.min((end.idle_s - start.idle_s) / seconds);
                 is_free = idle_cores >= if is_free { LEAVE_CORES } else { ENTER_CORES };

@@ -55,7 +55,8 @@ impl Encoder {
         content: &ServedContent,
     ) -> Option<Bytes> {
         let counters = &self.metrics.counters;
-        let (effort, cached) = (budget::affordable_effort(self.load.has_free_core()), self.cache.get(&key));
+        let effort = budget::affordable_effort(self.load.has_free_core());
+        let cached = self.cache.get(&key);
         let is_cached = cached.is_some();
         add(&counters.coding_skipped_total, u64::from(!is_cached && effort.is_none()));
         // Two threads may code the same piece at once. Waiting for the other would take about as long.

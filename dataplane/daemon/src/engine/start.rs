@@ -192,7 +192,8 @@ impl DataPlane {
     /// If the system is out of memory, file descriptors or threads.
     pub fn start(self, sessions: Box<dyn Peers>) -> anyhow::Result<RunningDataPlane> {
         let Self { options, store, shared, sleeper, mut threads } = self;
-        let (metrics, sessions) = (shared.metrics.clone(), Arc::<dyn Peers>::from(sessions));
+        let metrics = shared.metrics.clone();
+        let sessions = Arc::<dyn Peers>::from(sessions);
         let cores = topology::cores();
         let usable_cores = topology::usable_core_count(&cores);
         let worker_count = options.workers.unwrap_or_else(|| sizing::workers(usable_cores)).max(1);
@@ -284,7 +285,8 @@ impl DataPlane {
                 imitated.push(worker);
                 continue;
             }
-            let (metrics, poll) = (metrics.clone(), options.poll);
+            let metrics = metrics.clone();
+            let poll = options.poll;
             threads.push(Builder::new().name(format!("velod-worker-{index}")).spawn(move || {
                 let _guard = AbortOnPanic;
                 metrics.thread_times.register_current();
@@ -411,7 +413,8 @@ fn plan_workers(
         .transpose()?;
     let mut packets = Vec::new();
     for fabric in opened.packets {
-        let (kind, count) = (fabric.kind, fabric.ports.len());
+        let kind = fabric.kind;
+        let count = fabric.ports.len();
         let mut endpoints = Vec::new();
         for (index, port) in fabric.ports.into_iter().enumerate() {
             let endpoint = EndpointOptions {

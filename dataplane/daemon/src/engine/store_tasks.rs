@@ -157,7 +157,8 @@ pub(super) fn start(
     store: &Store,
     send: impl Fn(StoreResult) -> bool + Clone + Send + 'static,
 ) -> std::io::Result<Arc<TaskQueue<StoreTask>>> {
-    let (queue, store) = (TaskQueue::new(dequeue), store.clone());
+    let queue = TaskQueue::new(dequeue);
+    let store = store.clone();
     queue.spawn(threads, move |task| run(&store, task, &send))?;
     Ok(queue)
 }
@@ -208,7 +209,8 @@ pub(super) fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> 
             send(StoreResult::Opened { serial, blob, opened, pack })
         }
         StoreTask::Assemble(piece) => {
-            let (blob, fetched_bytes) = (piece.target.blob(), piece.fetched_bytes());
+            let blob = piece.target.blob();
+            let fetched_bytes = piece.fetched_bytes();
             let PatchedPiece { tag, target, index, patch, gaps } = piece;
             let verdict = match patch.assemble(index, &gaps, target.expected(index)) {
                 Some(verified) => store_piece(tag, target, &verified),
@@ -409,7 +411,8 @@ mod tests {
         for trusted in [true, false] {
             let dir = tempfile::tempdir().expect("a directory");
             let content: Vec<u8> = (0..(2 << 20) + 5).map(|at: u32| at as u8).collect();
-            let (blob, size_bytes) = (BlobId::of(&content), content.len() as u64);
+            let blob = BlobId::of(&content);
+            let size_bytes = content.len() as u64;
             let mut builder = OutboardBuilder::new(size_bytes);
             let pieces = Pieces::new(size_bytes);
             let bytes_of =

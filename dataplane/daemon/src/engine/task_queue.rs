@@ -38,7 +38,8 @@ impl<T: Send + 'static> TaskQueue<T> {
         run: impl Fn(T) -> bool + Clone + Send + 'static,
     ) -> io::Result<()> {
         for index in 0..threads {
-            let (queue, run) = (self.clone(), run.clone());
+            let queue = self.clone();
+            let run = run.clone();
             let thread = Builder::new().name(format!("velod-task-{index}")).spawn(move || {
                 let _guard = AbortOnPanic;
                 while queue.wait_for_task().is_some_and(&run) {}

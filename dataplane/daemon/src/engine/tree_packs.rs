@@ -42,12 +42,14 @@ impl TreePacks {
 }
 
 fn list_entries(store: &Store, tree: &Tree<Vec<u8>>) -> HashMap<BlobId, (u64, Vec<PackEntry>)> {
-    let (mut packed, mut lists) = (tree.packed().peekable(), HashMap::new());
+    let mut packed = tree.packed().peekable();
+    let mut lists = HashMap::new();
     let mut entries = Vec::new();
     for (index, pack) in tree.packs().enumerate() {
         entries.clear();
         while let Some(next) = packed.next_if(|next| next.pack == index) {
-            let (offset_bytes, len) = (next.offset_bytes as u32, next.entry.size_bytes as u32);
+            let offset_bytes = next.offset_bytes as u32;
+            let len = next.entry.size_bytes as u32;
             entries.push(PackEntry { blob: next.entry.blob, offset_bytes, len });
         }
         let can_reuse = !store.has_file(&pack.blob).unwrap_or(true) && store.has_part_of_pack(&entries);

@@ -88,7 +88,8 @@ mod tests {
     #[test]
     fn scans_visit_a_constant_number_of_values_per_write() {
         const WRITES: usize = 100_000;
-        let (expiry, mut visited) = (Expiry::default(), 0);
+        let expiry = Expiry::default();
+        let mut visited = 0;
         for values in 0..WRITES {
             let Ok(()) = expiry.scan_if_due(Attribute::Built, || {
                 visited += values;

@@ -106,7 +106,8 @@ impl Jobs {
             let message = format!("{MAX_DEFERRED} jobs are being prepared: wait for one, or cancel one");
             return Err(error(ErrorCode::Limit, message));
         }
-        let (job, now) = (self.engine.reserve_job_id(), Instant::now());
+        let job = self.engine.reserve_job_id();
+        let now = Instant::now();
         table
             .deferred
             .insert(job, Deferred { request, progress: Preparation::default(), created: now, renewed: now });

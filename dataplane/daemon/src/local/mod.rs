@@ -145,7 +145,8 @@ impl LocalSocket {
         });
         let connections = Arc::new(OpenConnections::default());
         let acceptor = {
-            let (context, connections) = (context.clone(), connections.clone());
+            let context = context.clone();
+            let connections = connections.clone();
             let accept = move || accept(&context, &connections, &listener, group);
             Builder::new().name("velod-local".to_owned()).spawn(accept).map_err(io)?
         };

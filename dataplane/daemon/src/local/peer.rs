@@ -24,7 +24,9 @@ impl Credentials {
 /// Authorises a client. `group` owns the socket.
 pub(super) fn authorize(stream: &UnixStream, group: u32) -> Result<Credentials, String> {
     let peer = getsockopt(stream, PeerCredentials).map_err(|error| format!("no credentials: {error}"))?;
-    let (pid, uid, gid) = (peer.pid(), peer.uid(), peer.gid());
+    let pid = peer.pid();
+    let uid = peer.uid();
+    let gid = peer.gid();
     let load_groups = || velo_files::peer_groups(stream).unwrap_or_default();
     if is_allowed(uid, gid, load_groups, geteuid().as_raw(), group) {
         Ok(Credentials { pid, uid })

@@ -12,7 +12,9 @@ use crate::engine::PeerTraffic;
 pub(super) fn status(context: &Context) -> Status {
     let mut report = context.engine.report();
     context.zone_traffic.lock().append_samples(&context.sessions, &mut report);
-    let (mut counters, mut gauges, mut notes) = (report.counters, report.gauges, report.notes);
+    let mut counters = report.counters;
+    let mut gauges = report.gauges;
+    let mut notes = report.notes;
     let store = store_status(&context.store);
     counters.extend(store.counters);
     gauges.extend(store.gauges);

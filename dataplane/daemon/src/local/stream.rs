@@ -119,7 +119,8 @@ pub(super) fn verify(
     connection: &mut Connection,
     selected_blobs: Option<&[BlobId]>,
 ) -> Result<(), FrameError> {
-    let (mut reported, mut next_report_at) = (0, Instant::now());
+    let mut reported = 0;
+    let mut next_report_at = Instant::now();
     let mut send_error = None;
     let mut report = |connection: &mut Connection, state: &Verification, last| {
         let damaged = state.damaged[reported..].iter().map(|damage| damage.blob).collect();

@@ -16,7 +16,8 @@ pub(super) struct ZoneTraffic {
 
 impl ZoneTraffic {
     fn record(&mut self, node: NodeId, zone: String, bytes: [u64; 2]) {
-        let (counted, totals) = (self.counted.entry(node).or_default(), self.totals.entry(zone).or_default());
+        let counted = self.counted.entry(node).or_default();
+        let totals = self.totals.entry(zone).or_default();
         for ((counted, total), bytes) in counted.iter_mut().zip(totals).zip(bytes) {
             *total += bytes.saturating_sub(*counted);
             *counted = bytes.max(*counted);
@@ -76,7 +77,8 @@ mod tests {
 
     #[test]
     fn bytes_stay_with_the_zone_in_which_they_were_counted() {
-        let (mut traffic, node) = (ZoneTraffic::default(), NodeId::from_bytes([1; 32]));
+        let mut traffic = ZoneTraffic::default();
+        let node = NodeId::from_bytes([1; 32]);
         for (zone, bytes) in [("a", [5, 1]), ("a", [4, 1]), ("b", [7, 4])] {
             traffic.record(node, zone.to_owned(), bytes);
         }

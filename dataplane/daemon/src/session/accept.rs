@@ -146,7 +146,8 @@ async fn accept_all(shared: Arc<Shared>, limits: Arc<AcceptLimits>, listener: Tc
             shared.counters.half_open_limited.fetch_add(1, Ordering::Relaxed);
             continue;
         };
-        let (shared, limits) = (shared.clone(), limits.clone());
+        let shared = shared.clone();
+        let limits = limits.clone();
         tokio::spawn(async move {
             set_tcp_options(&stream);
             if let Err(reason) = handle_connection(&shared, &limits, stream, address, permit).await {

@@ -199,7 +199,8 @@ async fn dial_member(shared: &Arc<Shared>, node: NodeId, needs_direct: bool) -> 
         return Err(EstablishError::Failed("the peer's address is unknown".to_owned()));
     };
     let working = shared.dial_history.lock().get(&node).and_then(|history| history.working);
-    let (mut attempts, mut reasons) = (Attempts::new(addresses, working), Vec::new());
+    let mut attempts = Attempts::new(addresses, working);
+    let mut reasons = Vec::new();
     loop {
         let attempt = tokio::select! {
             biased;
@@ -357,7 +358,8 @@ impl Shared {
         may_reverse: bool,
         permit: Option<OwnedSemaphorePermit>,
     ) {
-        let (shared, session) = (self.clone(), session.clone());
+        let shared = self.clone();
+        let session = session.clone();
         session.opening_streams.fetch_add(1, Ordering::Relaxed);
         self.runtime.spawn(async move {
             let _permit = permit;

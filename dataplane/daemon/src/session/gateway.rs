@@ -58,7 +58,8 @@ async fn serve_all(shared: Arc<Shared>, mut requests: mpsc::Receiver<Incoming>) 
     let max = getrlimit(Resource::Nofile).current.map_or(MAX_CIRCUITS, |files| MAX_CIRCUITS.min(files / 4));
     let permits = Arc::new(Semaphore::new(max as usize));
     while let Some((session, seq, request)) = requests.recv().await {
-        let (shared, permit) = (shared.clone(), permits.clone().try_acquire_owned());
+        let shared = shared.clone();
+        let permit = permits.clone().try_acquire_owned();
         tokio::spawn(async move {
             let result = match permit {
                 Ok(_permit) => serve(&shared, &session, seq, request).await,
@@ -107,7 +108,8 @@ async fn serve(
     }
     let (mut outgoing, next) = circuit::extend(shared, &trail, &route).await.map_err(Failure::unavailable)?;
     let mut incoming = accept_leg.await?;
-    let ((from_previous, to_previous), (from_next, to_next)) = (incoming.split(), outgoing.split());
+    let (from_previous, to_previous) = incoming.split();
+    let (from_next, to_next) = outgoing.split();
     let both_directions = async {
         tokio::try_join!(
             forward(shared, from_previous, to_next, &next),

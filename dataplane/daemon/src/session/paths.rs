@@ -406,7 +406,8 @@ mod tests {
             assert!(offer(change).check().is_err(), "change {index}");
         }
         let accept = |ends| {
-            let (kind, protection) = (PacketKind::Udp, PathProtection::Trusted);
+            let kind = PacketKind::Udp;
+            let protection = PathProtection::Trusted;
             let packets = AcceptedPackets { kind, datagram_max_bytes: 1472, protection, ends };
             PathAccept { offer: 1, fabric: AcceptedFabric::Packets(packets) }
         };

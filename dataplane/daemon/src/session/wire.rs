@@ -244,7 +244,8 @@ mod tests {
     /// it if it is missing.
     #[test]
     fn every_frame_has_the_bytes_of_version_4() {
-        let (blob, node) = (BlobId::of(b"golden"), NodeId::from_bytes([0xa5; 32]));
+        let blob = BlobId::of(b"golden");
+        let node = NodeId::from_bytes([0xa5; 32]);
         let listen = ["192.0.2.1:7440", "[2001:db8::1]:1"].map(|text| text.parse().expect("an address"));
         let hello = Hello {
             version: VERSION,
@@ -259,7 +260,8 @@ mod tests {
         let protections =
             [PathProtection::Trusted, PathProtection::Aes128Gcm, PathProtection::ChaCha20Poly1305];
         let packets = |kind| {
-            let (protections, ends) = (protections.to_vec(), ends.clone());
+            let protections = protections.to_vec();
+            let ends = ends.clone();
             OfferedFabric::Packets(OfferedPackets { kind, datagram_max_bytes: 1472, protections, ends })
         };
         let mut fabrics = [PacketKind::Udp, PacketKind::Xdp, PacketKind::Dpdk].map(packets).to_vec();

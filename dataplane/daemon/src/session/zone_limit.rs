@@ -84,7 +84,8 @@ pub(super) async fn acquire_credit(shared: Arc<Shared>, zone: String) {
 /// Returns the members that precede this node as the coordinator.
 fn candidates(shared: &Shared) -> Vec<NodeId> {
     let local_node = shared.node();
-    let (members, mut skipped) = (shared.members.lock(), shared.zone_limiter.skipped.lock());
+    let members = shared.members.lock();
+    let mut skipped = shared.zone_limiter.skipped.lock();
     skipped.retain(|node, _| members.contains_key(node));
     let in_zone = members.values().filter(|member| member.zone == shared.options.zone);
     in_zone
@@ -111,7 +112,8 @@ async fn skip_unresponsive(shared: &Arc<Shared>, zone: &str) {
 
 fn recheck_skipped(shared: &Arc<Shared>, zone: &str) {
     for (&node, [first, last]) in shared.zone_limiter.skipped.lock().iter_mut() {
-        let (waited, backoff) = (last.elapsed(), MAX_RECHECK_INTERVAL.min(first.elapsed() / 4));
+        let waited = last.elapsed();
+        let backoff = MAX_RECHECK_INTERVAL.min(first.elapsed() / 4);
         if waited >= RECHECK_INTERVAL && (waited >= backoff || shared.registry.get(&node).is_some()) {
             *last = Instant::now();
             spawn_check(shared, node, zone);
@@ -121,7 +123,8 @@ fn recheck_skipped(shared: &Arc<Shared>, zone: &str) {
 
 /// Checks in the background whether a member responds, and stops skipping it if so.
 fn spawn_check(shared: &Arc<Shared>, node: NodeId, zone: &str) -> JoinHandle<bool> {
-    let (shared, zone) = (shared.clone(), zone.to_owned());
+    let shared = shared.clone();
+    let zone = zone.to_owned();
     tokio::spawn(async move {
         let responds = reserve_at(&shared, node, &zone, Duration::ZERO).await.is_some();
         if responds {
@@ -147,10 +150,13 @@ mod tests {
 
     #[test]
     fn any_number_of_nodes_gets_the_full_rate_and_no_more() {
-        let (slot, round_trip) = (Duration::from_millis(10), Duration::from_millis(3));
+        let slot = Duration::from_millis(10);
+        let round_trip = Duration::from_millis(3);
         for nodes in [1, 3, 200] {
-            let (limiter, start) = (ZoneLimiter::default(), Instant::now());
-            let (mut next_request, mut granted_at) = (vec![start; nodes], start);
+            let limiter = ZoneLimiter::default();
+            let start = Instant::now();
+            let mut next_request = vec![start; nodes];
+            let mut granted_at = start;
             for _ in 0..1000 {
                 let now = next_request.iter_mut().min().expect("a node");
                 granted_at = *now + limiter.reserve(*now, "eu", slot);

@@ -17,7 +17,8 @@ fn unavailable_blobs() -> impl Iterator<Item = ObjectId> {
 #[test]
 fn a_waiting_job_does_not_block_others() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let waits = b.pull(&unavailable_blobs().collect::<Vec<_>>(), &[a.id]);
     b.wait_for(waits, |status| status.state == JobState::Waiting);
     for seed in 0..3 {
@@ -31,7 +32,8 @@ fn a_waiting_job_does_not_block_others() {
 #[test]
 fn available_blobs_arrive_while_their_job_waits_for_others() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(7, 200_000);
     let last = ObjectId { kind: ObjectKind::Blob, blob: a.put(&bytes) };
     let roots = unavailable_blobs().chain([last]).collect();

@@ -141,7 +141,8 @@ impl FaultyPeer {
         let (events, inbox) = mpsc::channel();
         network.join(id, Arc::new(move |event| drop(events.send(event))));
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, peers) = (stop.clone(), FakeSessions { network: network.clone(), node: id });
+        let stopped = stop.clone();
+        let peers = FakeSessions { network: network.clone(), node: id };
         let thread = std::thread::spawn(move || {
             let mut fabric = Tcp::new(TcpOptions::default(), Arc::new(serve)).expect("descriptors");
             let mut completions = Vec::new();
@@ -158,7 +159,8 @@ impl FaultyPeer {
                             for requested in blobs {
                                 let message = if requested == blob {
                                     let count = size_bytes.div_ceil(PIECE_BYTES);
-                                    let (have, holes) = (PieceSet::full(count), PieceSet::new(count));
+                                    let have = PieceSet::full(count);
+                                    let holes = PieceSet::new(count);
                                     PeerMessage::Have { blob, size_bytes: Some(size_bytes), have, holes }
                                 } else {
                                     PeerMessage::HaveNot { blob: requested }

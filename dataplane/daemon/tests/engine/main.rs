@@ -22,7 +22,8 @@ const MIB: usize = 1 << 20;
 #[test]
 fn blobs_of_all_sizes_around_piece_boundaries() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let sizes =
         [0, 1, 1023, 1024, 1025, 131_072, 131_073, MIB - 1, MIB, MIB + 1, 2 * MIB, 2 * MIB + 1, 9 * MIB + 17];
     let blobs: Vec<_> = sizes.iter().map(|&size| (content(size as u64, size), size)).collect();
@@ -49,7 +50,8 @@ fn blobs_of_all_sizes_around_piece_boundaries() {
 #[test]
 fn holes_are_not_sent() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let mut sparse = vec![0; 12 * MIB + 5];
     sparse[5 * MIB + 3..5 * MIB + 4000].copy_from_slice(&content(5, 3997));
     let blob = a.put(&sparse);
@@ -73,7 +75,8 @@ fn files(count: usize) -> Vec<(String, Vec<u8>)> {
 #[test]
 fn a_tree_job_fetches_packs_and_large_blobs() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let files = files(60);
     let root = a.put_tree(&files);
     let status = b.complete(b.pull(&[root], &[a.id]));
@@ -88,7 +91,8 @@ fn a_tree_job_fetches_packs_and_large_blobs() {
 #[test]
 fn a_pack_stored_as_a_plain_blob_is_indexed_for_its_tree() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let files = files(60);
     let root = a.put_tree(&files);
     let packs: Vec<_> = a.store.tree(&root.blob).expect("put").packs().map(|pack| pack.blob).collect();
@@ -115,7 +119,8 @@ fn a_pack_stored_as_a_plain_blob_is_indexed_for_its_tree() {
 #[test]
 fn locally_stored_blobs_complete_waiting_jobs() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let files = files(60);
     let root = a.put_tree(&files);
     let named = |tree: &velo_object::Tree<Vec<u8>>| tree.packs().chain(tree.blobs()).collect::<Vec<_>>();
@@ -150,7 +155,8 @@ fn locally_stored_blobs_complete_waiting_jobs() {
 #[test]
 fn tables_only_skips_the_contents() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let files = files(12);
     let root = a.put_tree(&files);
     let request =
@@ -164,7 +170,8 @@ fn tables_only_skips_the_contents() {
 #[test]
 fn a_blob_that_is_no_tree_fails_the_job() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let blob = a.put(&content(3, 300_000));
     let job = b.pull(&[ObjectId { kind: ObjectKind::Tree, blob }], &[a.id]);
     let status = b.wait_for(job, |status| matches!(status.state, JobState::Failed(_)));
@@ -174,7 +181,8 @@ fn a_blob_that_is_no_tree_fails_the_job() {
 #[test]
 fn a_waiting_job_continues_with_a_new_source() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let blob = a.put(&content(4, 3 * MIB));
     let job = b.pull_blob(blob, &[node_id(77)]);
     b.wait_for(job, |status| status.state == JobState::Waiting);
@@ -188,7 +196,8 @@ fn a_waiting_job_continues_with_a_new_source() {
 #[test]
 fn a_new_job_resumes_a_cancelled_one() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(6, 40 * MIB + 9);
     let blob = a.put(&bytes);
     let few = FaultyPeer::start(&network, 9, &bytes, Fault::RefuseAfter(12));
@@ -209,7 +218,8 @@ fn a_new_job_resumes_a_cancelled_one() {
 #[test]
 fn resumes_after_a_restart_without_fetching_a_piece_twice() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(7, 40 * MIB + 9);
     let blob = a.put(&bytes);
     let few = FaultyPeer::start(&network, 9, &bytes, Fault::RefuseAfter(12));
@@ -228,7 +238,8 @@ fn resumes_after_a_restart_without_fetching_a_piece_twice() {
 #[test]
 fn a_source_dies_and_another_finishes() {
     let network = Network::default();
-    let (a, c) = (Node::start(&network, 1), Node::start(&network, 3));
+    let a = Node::start(&network, 1);
+    let c = Node::start(&network, 3);
     let bytes = content(8, 60 * MIB + 1);
     let blob = a.put(&bytes);
     let dying = FaultyPeer::start(&network, 9, &bytes, Fault::Slow(Duration::from_millis(5)));
@@ -243,7 +254,8 @@ fn a_source_dies_and_another_finishes() {
 #[test]
 fn a_stalled_source_is_replaced() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(9, 20 * MIB);
     let blob = a.put(&bytes);
     let stalling = FaultyPeer::start(&network, 9, &bytes, Fault::Slow(Duration::from_secs(3600)));
@@ -255,7 +267,8 @@ fn a_stalled_source_is_replaced() {
 #[test]
 fn a_flipped_byte_is_rejected_named_counted_and_fetched_elsewhere() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(10, 16 * MIB + 100);
     let blob = a.put(&bytes);
     let mut corrupt = bytes.clone();
@@ -277,7 +290,8 @@ fn a_flipped_byte_is_rejected_named_counted_and_fetched_elsewhere() {
 #[test]
 fn half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(11, 16 * MIB);
     let blob = a.put(&bytes);
     let faulty = FaultyPeer::start(&network, 9, &bytes, Fault::HalfOutboard);
@@ -300,7 +314,8 @@ fn half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
 fn an_oversized_claim_does_not_fail_a_job_with_other_sources() {
     for fault in [Fault::Size((2 << 40) + 1), Fault::ChunksOutboard] {
         let network = Network::default();
-        let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+        let a = Node::start(&network, 1);
+        let b = Node::start(&network, 2);
         let bytes = content(12, 4 * MIB);
         let blob = a.put(&bytes);
         // The false size must not evict unpinned content.
@@ -388,7 +403,8 @@ fn a_misbehaving_peer_does_not_affect_other_sources() {
     use velod::engine::Peers;
     use velod::session::PeerMessage;
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(14, 6 * MIB + 1);
     let blob = a.put(&bytes);
     let misbehaving = network::FakeSessions { network: network.clone(), node: node_id(66) };
@@ -431,7 +447,8 @@ fn invalid_requests_are_refused() {
 #[test]
 fn a_blob_goes_straight_into_a_sink_and_is_not_kept() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(12, 5 * MIB + 3);
     let blob = a.put(&bytes);
     let small = content(13, 777);
@@ -459,7 +476,8 @@ fn a_blob_goes_straight_into_a_sink_and_is_not_kept() {
 #[test]
 fn a_released_sink_is_resumed_without_refetching() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let bytes = content(14, 40 * MIB + 9);
     let blob = a.put(&bytes);
     let few = FaultyPeer::start(&network, 9, &bytes, Fault::RefuseAfter(12));

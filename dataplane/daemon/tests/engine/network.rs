@@ -67,7 +67,8 @@ pub struct FakeSessions {
 
 impl Peers for FakeSessions {
     fn connect(&self, node: NodeId) {
-        let (network, me) = (self.network.clone(), self.node);
+        let network = self.network.clone();
+        let me = self.node;
         std::thread::spawn(move || {
             let Some(own) = network.events(&me) else { return };
             let Some(other) = network.events(&node) else {
@@ -106,7 +107,8 @@ impl Peers for FakeSessions {
     }
 
     fn open_streams(&self, node: NodeId, count: usize) {
-        let (network, me) = (self.network.clone(), self.node);
+        let network = self.network.clone();
+        let me = self.node;
         std::thread::spawn(move || {
             let (Some(own), Some(other)) = (network.events(&me), network.events(&node)) else { return };
             for _ in 0..count {
@@ -181,7 +183,9 @@ impl Node {
     /// Stops and starts again on the same folder.
     pub fn restart(mut self) -> Self {
         self.network.leave(self.id);
-        let (network, number, dir) = (self.network.clone(), self.id.as_bytes()[0], self.dir.clone());
+        let network = self.network.clone();
+        let number = self.id.as_bytes()[0];
+        let dir = self.dir.clone();
         self.running = None;
         self.store.close().expect("closed");
         drop(self);

@@ -64,8 +64,10 @@ impl Relay {
             let to: SocketAddr =
                 line.split(':').take(2).collect::<Vec<_>>().join(":").parse().expect("an address");
             let clone = |end: &UdpSocket| end.try_clone().expect("a descriptor");
-            let (input, output) = (clone(&self.ends[from]), clone(&self.ends[1 - from]));
-            let (cut, stop) = (self.cut.clone(), self.stop.clone());
+            let input = clone(&self.ends[from]);
+            let output = clone(&self.ends[1 - from]);
+            let cut = self.cut.clone();
+            let stop = self.stop.clone();
             input.set_read_timeout(Some(Duration::from_millis(20))).expect("set");
             self.threads.push(std::thread::spawn(move || {
                 let mut datagram = vec![0; 65_536];
@@ -94,7 +96,8 @@ impl Drop for Relay {
 fn a_new_node_starts_with_tcp_within_its_zone_only() {
     let network = Network::default();
     let node = Node::start_with(&network, 1, |options| options.calibrate = true);
-    let (near, far) = (Node::start(&network, 2), Node::start(&network, 100));
+    let near = Node::start(&network, 2);
+    let far = Node::start(&network, 100);
     node.complete(node.pull_blob(near.put(&content(1, MIB)), &[near.id]));
     eventually("both fabrics work, and TCP is chosen", || {
         traffic(&near, node.id).fabric == Fabric::Udp
@@ -110,9 +113,12 @@ fn a_new_node_starts_with_tcp_within_its_zone_only() {
 #[test]
 fn udp_carries_reads_in_both_directions() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
-    let (first, second) = (content(1, 24 * MIB), content(2, 24 * MIB));
-    let (first_id, second_id) = (a.put(&first), b.put(&second));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
+    let first = content(1, 24 * MIB);
+    let second = content(2, 24 * MIB);
+    let first_id = a.put(&first);
+    let second_id = b.put(&second);
     b.complete(b.pull_blob(first_id, &[a.id]));
     a.complete(a.pull_blob(second_id, &[b.id]));
     assert!(b.read(&first_id) == first && a.read(&second_id) == second);
@@ -128,11 +134,12 @@ fn udp_carries_reads_in_both_directions() {
 #[test]
 fn the_end_of_a_session_ends_its_paths() {
     let network = Network::default();
-    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
+    let a = Node::start(&network, 1);
+    let b = Node::start(&network, 2);
     let id = a.put(&content(1, 4 * MIB));
     b.complete(b.pull_blob(id, &[a.id]));
-    let (opened, closed) =
-        ("fabric_paths_opened_total{fabric=\"udp\"}", "fabric_paths_closed_total{fabric=\"udp\"}");
+    let opened = "fabric_paths_opened_total{fabric=\"udp\"}";
+    let closed = "fabric_paths_closed_total{fabric=\"udp\"}";
     eventually("packets come through", || traffic(&a, b.id).fabric == Fabric::Udp);
     assert_eq!((a.counter(opened), a.counter(closed)), (1, 0));
     // The sessions report this event for a revoked peer.
@@ -150,7 +157,8 @@ fn the_end_of_a_session_ends_its_paths() {
 fn streams_are_used_where_a_node_prefers_them() {
     let network = Network::default();
     let streams = |options: &mut velod::engine::DataPlaneOptions| options.fabrics.order = vec![Fabric::Tcp];
-    let (a, b) = (Node::start(&network, 1), Node::start_with(&network, 2, streams));
+    let a = Node::start(&network, 1);
+    let b = Node::start_with(&network, 2, streams);
     let content = content(1, 4 * MIB);
     let id = a.put(&content);
     b.complete(b.pull_blob(id, &[a.id]));
@@ -174,7 +182,8 @@ fn an_unproven_path_is_not_used() {
     let network = Network::default();
     let mut wire = Relay::new();
     wire.cut.store(true, Ordering::Relaxed);
-    let (a, b) = (wire.node(&network, 0), wire.node(&network, 1));
+    let a = wire.node(&network, 0);
+    let b = wire.node(&network, 1);
     wire.connect([&a, &b]);
     let id = a.put(&content(1, 8 * MIB));
     b.complete(b.pull_blob(id, &[a.id]));
@@ -192,7 +201,8 @@ fn an_unproven_path_is_not_used() {
 fn reads_fall_back_to_tcp_and_return_to_udp() {
     let network = Network::default();
     let mut wire = Relay::new();
-    let (a, b) = (wire.node(&network, 0), wire.node(&network, 1));
+    let a = wire.node(&network, 0);
+    let b = wire.node(&network, 1);
     wire.connect([&a, &b]);
     let bytes = content(1, 160 * MIB);
     let id = a.put(&bytes);

@@ -60,9 +60,13 @@ fn read(frame: &[u8], kind: Kind) -> Option<u64> {
 /// Sends `count` frames of `len` bytes and verifies the echoes. Returns the number of retransmissions.
 pub fn request(port: &mut impl FramePort, len: usize, count: u64) -> u64 {
     let mut echoed = vec![false; count as usize];
-    let (mut next, mut missing, mut again) = (0, count, 0);
+    let mut next = 0;
+    let mut missing = count;
+    let mut again = 0;
     let mut due: VecDeque<u64> = VecDeque::new();
-    let (mut outstanding, mut progress, started) = (0, Instant::now(), Instant::now());
+    let mut outstanding = 0;
+    let mut progress = Instant::now();
+    let started = Instant::now();
     while missing > 0 {
         assert!(started.elapsed() < TIMEOUT, "{missing} of {count} frames of {len} bytes are missing");
         port.tx_burst(&mut |space| {

@@ -120,8 +120,11 @@ impl<P: Port> End<P> {
         // Computed in advance, so that only the transfer is between the markers.
         let right: Vec<Bytes> = (0..PIECES).map(piece).collect();
         let mut marked = false;
-        let (mut requested, mut read, mut proven) = (0, 0, false);
-        let (mut done, mut started) = (Vec::with_capacity(64), Instant::now());
+        let mut requested = 0;
+        let mut read = 0;
+        let mut proven = false;
+        let mut done = Vec::with_capacity(64);
+        let mut started = Instant::now();
         while read < PIECES {
             let now = Instant::now();
             assert!(
@@ -136,7 +139,8 @@ impl<P: Port> End<P> {
             }
             while !self.serves && proven && requested < PIECES && requested - read < MAX_READS {
                 let buffer = pool.take().expect("one for each read");
-                let (len, offset_bytes) = (BUFFER_BYTES as u32, requested * BUFFER_BYTES as u64);
+                let len = BUFFER_BYTES as u32;
+                let offset_bytes = requested * BUFFER_BYTES as u64;
                 let request =
                     Read { tag: requested, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes, len, buffer };
                 self.fabric.post_read(1, request).expect("not more than a path takes");

@@ -165,10 +165,12 @@ impl<P: Port> PacketFabric<P> {
     /// that unauthenticated traffic does not keep the worker awake.
     fn receive(&mut self) -> io::Result<usize> {
         let before = self.endpoint.counters();
-        let (mut received, mut delivered) = (0, 0);
+        let mut received = 0;
+        let mut delivered = 0;
         self.undrained_rounds += 1;
         for _ in 0..BURSTS_PER_ROUND {
-            let (endpoint, clock) = (&mut self.endpoint, &mut self.clock);
+            let endpoint = &mut self.endpoint;
+            let clock = &mut self.clock;
             let mut sink = EndpointSink { endpoint, clock, now: None, delivered: &mut delivered };
             let count = self.port.rx_scatter(&mut sink)?;
             received += count;

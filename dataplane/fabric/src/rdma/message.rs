@@ -210,7 +210,8 @@ impl Message {
                 let request = RequestBytes::ref_from_bytes(bytes).map_err(|_| invalid_field("length"))?;
                 let read_kind =
                     ReadKind::from_wire(request.read_kind).ok_or_else(|| invalid_field("kind"))?;
-                let (offset_bytes, len) = (request.offset_bytes.get(), request.len.get());
+                let offset_bytes = request.offset_bytes.get();
+                let len = request.len.get();
                 if usize::from(request.slot.get()) >= READS_PER_PATH {
                     return Err(invalid_field("slot"));
                 }
@@ -223,14 +224,17 @@ impl Message {
                 if request.zero != U32::ZERO {
                     return Err(invalid_field("zero"));
                 }
-                let (slot, read, blob) =
-                    (request.slot.get(), request.read.get(), BlobId::from_bytes(request.blob));
+                let slot = request.slot.get();
+                let read = request.read.get();
+                let blob = BlobId::from_bytes(request.blob);
                 Ok(Self::Request(ReadRequest { slot, read, blob, read_kind, offset_bytes, len }))
             }
             Some(&GRANT) => {
                 let invalid_field = |field| ProtocolError::Field { frame: "grant", field };
                 let grant = GrantBytes::ref_from_bytes(bytes).map_err(|_| invalid_field("length"))?;
-                let (address, rkey, len) = (grant.address.get(), grant.rkey.get(), grant.len.get());
+                let address = grant.address.get();
+                let rkey = grant.rkey.get();
+                let len = grant.len.get();
                 if usize::from(grant.slot.get()) >= READS_PER_PATH {
                     return Err(invalid_field("slot"));
                 }
@@ -254,7 +258,9 @@ impl Message {
             }
             Some(&kind @ (HELLO | WELCOME | REFUSE | END)) => {
                 let short = ShortBytes::ref_from_bytes(bytes).map_err(|_| invalid_field("length"))?;
-                let (slot, read, detail) = (short.slot.get(), short.read.get(), short.detail);
+                let slot = short.slot.get();
+                let read = short.read.get();
+                let detail = short.detail;
                 match kind {
                     HELLO if detail != VERSION => Err(ProtocolError::Version(detail.into())),
                     REFUSE | END if usize::from(slot) >= READS_PER_PATH => Err(invalid_field("slot")),

@@ -88,7 +88,9 @@ impl Path {
         shared: &'a mut Shared,
     ) -> (&'a mut Server, server::Context<'a>) {
         let Shared { data_source, counters, epoch, leased, .. } = shared;
-        let (path, peer, data_source) = (self.id, self.peer, &mut **data_source);
+        let path = self.id;
+        let peer = self.peer;
+        let data_source = &mut **data_source;
         let context = server::Context { path, peer, data_source, counters, epoch, leased };
         (&mut self.server, context)
     }

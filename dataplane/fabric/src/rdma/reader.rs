@@ -423,9 +423,11 @@ mod tests {
     /// Returns a reader whose read 1 in slot 0 was granted at `now`, with its READ posted.
     fn reader_with_grant(now: Instant, context: &mut Context<'_>) -> (Reader, IdleDevice) {
         let pool = Pool::new(1 << 20).expect("the pool can be allocated");
-        let (mut reader, mut device) = (Reader::new(now), IdleDevice::default());
+        let mut reader = Reader::new(now);
+        let mut device = IdleDevice::default();
         let buffer = pool.take().expect("a buffer");
-        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
+        let blob = BlobId::from_bytes([1; 32]);
+        let read_kind = ReadKind::Blob;
         assert!(reader.post(Read { tag: 9, blob, read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok());
         reader.begin_poll(now);
         reader.transmit(now, QueuePair(1), &mut device, context);
@@ -442,7 +444,8 @@ mod tests {
 
     /// Returns the outcome of a READ that completes `elapsed` after its grant.
     fn read_that_takes(elapsed: Duration) -> (Vec<Completion>, RdmaCounters, Vec<Message>) {
-        let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
+        let mut completions = Vec::new();
+        let mut counters = RdmaCounters::default();
         let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
         let (mut reader, mut device) = reader_with_grant(start, &mut context);
@@ -454,7 +457,8 @@ mod tests {
 
     #[test]
     fn a_refusal_after_a_grant_is_a_protocol_error_and_leaks_no_buffer() {
-        let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
+        let mut completions = Vec::new();
+        let mut counters = RdmaCounters::default();
         let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
         let (mut reader, mut device) = reader_with_grant(start, &mut context);

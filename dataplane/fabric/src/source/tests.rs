@@ -49,7 +49,8 @@ impl Serve for TestContent {
 
 fn request(read: u32, read_kind: ReadKind, len: u32) -> LoadRequest {
     let id = RequestId { path: 1, slot: 0, read };
-    let (peer, blob) = (NodeId::from_bytes([0; 32]), BlobId::of(b""));
+    let peer = NodeId::from_bytes([0; 32]);
+    let blob = BlobId::of(b"");
     LoadRequest { id, peer, blob, read_kind, offset_bytes: 0, len }
 }
 
@@ -174,7 +175,8 @@ impl Serve for Gate {
 
 #[test]
 fn a_cancelled_request_counts_until_its_thread_has_finished() {
-    let (gate, pool) = (Arc::new(Gate::default()), Pool::new(8 << 20).unwrap());
+    let gate = Arc::new(Gate::default());
+    let pool = Pool::new(8 << 20).unwrap();
     let mut threads = ThreadedSource::new(gate.clone(), pool.clone(), 2).unwrap();
     // The peer repeatedly requests and cancels in the same slot.
     for read in 0..100 {

@@ -81,7 +81,9 @@ impl Frame {
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, ProtocolError> {
         let bad = |frame, field| Err(ProtocolError::Field { frame, field });
         let Ok((header, rest)) = Header::ref_from_prefix(bytes) else { return bad("short", "length") };
-        let (tag, len, detail) = (header.tag.get(), header.len.get(), header.detail);
+        let tag = header.tag.get();
+        let len = header.len.get();
+        let detail = header.detail;
         let name = match header.kind {
             HELLO => "hello",
             READ => "read",

@@ -217,7 +217,8 @@ pub fn fuzz(input: &[u8]) {
     }
     incoming.cancel(3);
     let mut outgoing = Outgoing::new();
-    let (mut remaining, mut ended) = (input, 0);
+    let mut remaining = input;
+    let mut ended = 0;
     if let Some((flag, rest)) = remaining.split_first() {
         remaining = rest;
         if flag & 1 == 0 {
@@ -301,7 +302,10 @@ mod tests {
                 frames.iter().for_each(|frame| frame.encode(&mut bytes));
             }
             Frame::Refuse { tag: 9, reason: Reason::Refusal(Refusal::Refused) }.encode(&mut bytes);
-            let (mut got, mut done, mut rest, mut cut) = (Vec::new(), Vec::new(), &bytes[..], cuts.iter().cycle());
+            let mut got = Vec::new();
+            let mut done = Vec::new();
+            let mut rest = &bytes[..];
+            let mut cut = cuts.iter().cycle();
             while !rest.is_empty() {
                 let (part, after) = rest.split_at((*cut.next().unwrap()).min(rest.len()));
                 rest = after;

@@ -243,7 +243,8 @@ impl Path {
 
     fn parse(&mut self, from: usize, to: usize, context: &mut PollContext<'_>) -> Result<(), PathError> {
         let Self { incoming, outgoing, id, .. } = self;
-        let (counters, completions) = (&mut *context.counters, &mut *context.completions);
+        let counters = &mut *context.counters;
+        let completions = &mut *context.completions;
         incoming.parse(&context.scratch[from..to], |event| {
             on_event(event, *id, outgoing, counters, completions)
         })?;
@@ -262,7 +263,8 @@ impl Path {
                     (send(&self.stream, bytes, more | SendFlags::NOSIGNAL), false)
                 }
                 NextOutput::Payload(served, range) => {
-                    let (from, to) = (range.start as usize, range.end as usize);
+                    let from = range.start as usize;
+                    let to = range.end as usize;
                     // The kernel does not copy what it sends from a file.
                     let outcome = match served.content.file() {
                         Some((file, offset_bytes)) => {
@@ -392,7 +394,9 @@ impl Path {
     /// Fills `chunk` with sealed records of the pending output, and returns their length.
     fn seal(&mut self, chunk: &mut [u8], context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let Some(tls) = &mut self.tls else { return Ok(0) };
-        let (mut end, mut payload_bytes, mut copied_bytes) = (0, 0, 0);
+        let mut end = 0;
+        let mut payload_bytes = 0;
+        let mut copied_bytes = 0;
         for _ in 0..RECORDS_PER_CHUNK {
             end += tls.sealer.rekey_if_due(&mut chunk[end..]);
             let record = &mut chunk[end..end + MAX_PLAINTEXT_BYTES + OVERHEAD_BYTES];

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn the_timeout_follows_the_duration_of_reads() {
-        let (start, mut patience) = (Instant::now(), Patience::default());
+        let start = Instant::now();
+        let mut patience = Patience::default();
         let at = |ms| start + Duration::from_millis(ms);
         let deadline = |patience: &Patience| patience.deadline(Duration::from_secs(2)).map(|(at, _)| at);
         patience.update(at(0), true, false);

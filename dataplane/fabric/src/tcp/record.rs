@@ -76,7 +76,8 @@ impl Generation {
         };
         let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| TlsError::Suite)?;
         let iv = iv.as_ref().try_into().map_err(|_| TlsError::Suite)?;
-        let (sequence, update_secret) = (keys.sequence, keys.update_secret);
+        let sequence = keys.sequence;
+        let update_secret = keys.update_secret;
         Ok(Self { algorithm, key: LessSafeKey::new(key), iv, sequence, update_secret })
     }
 
@@ -181,7 +182,8 @@ impl Sealer {
     }
 
     fn seal_as(&mut self, kind: u8, record: &mut [u8], len: usize) -> usize {
-        let (header, body) = (header_for(len), len + 1 + TAG_BYTES);
+        let header = header_for(len);
+        let body = len + 1 + TAG_BYTES;
         record[..HEADER_BYTES].copy_from_slice(&header);
         record[HEADER_BYTES + len] = kind;
         let (sealed, tag_space) = record[HEADER_BYTES..HEADER_BYTES + body].split_at_mut(len + 1);
@@ -255,7 +257,8 @@ impl Opener {
         body: &[u8],
         plain: &mut [u8],
     ) -> Result<Opened, ProtocolError> {
-        let (nonce, (sealed, tag)) = (self.next_nonce()?, body.split_at(plain.len()));
+        let nonce = self.next_nonce()?;
+        let (sealed, tag) = body.split_at(plain.len());
         let opened = self.generation.key.open_separate_gather(nonce, Aad::from(header), sealed, tag, plain);
         opened.map_err(|_| DECRYPTION_FAILED)?;
         self.interpret(plain)
@@ -273,7 +276,8 @@ impl Opener {
         let Some(last) = plain.iter().rposition(|&byte| byte != 0) else {
             return Err(ProtocolError::Record("missing inner content type"));
         };
-        let (kind, content) = (plain[last], &plain[..last]);
+        let kind = plain[last];
+        let content = &plain[..last];
         match kind {
             APPLICATION_DATA if content.len() <= MAX_PLAINTEXT_BYTES => Ok(Opened::Data(content.len())),
             APPLICATION_DATA => Err(ProtocolError::Record("plaintext too long")),
@@ -324,12 +328,14 @@ mod tests {
 
     #[test]
     fn rejects_reordered_and_replayed_records() {
-        let (mut sealer, mut opener) = (Sealer::new(&keys(9)).unwrap(), Opener::new(&keys(9)).unwrap());
+        let mut sealer = Sealer::new(&keys(9)).unwrap();
+        let mut opener = Opener::new(&keys(9)).unwrap();
         for len in [1, 15, 16, 17, 1000, MAX_PLAINTEXT_BYTES] {
             let content: Vec<u8> = (0..len).map(|i| i as u8).collect();
             assert_eq!(open(&mut opener, &sealed(&mut sealer, &content)), Ok((Opened::Data(len), content)));
         }
-        let (first, second) = (sealed(&mut sealer, b"first"), sealed(&mut sealer, b"second"));
+        let first = sealed(&mut sealer, b"first");
+        let second = sealed(&mut sealer, b"second");
         assert!(open(&mut opener, &second).is_err());
         let mut opener = Opener::new(&keys(9 + 6)).unwrap();
         assert!(open(&mut opener, &first).is_ok());
@@ -343,7 +349,8 @@ mod tests {
             let mut record = vec![0; len + OVERHEAD_BYTES];
             assert_eq!(Sealer::new(&keys(0)).unwrap().seal_from(&content, &mut record), record.len());
             assert_eq!(record, sealed(&mut Sealer::new(&keys(0)).unwrap(), &content));
-            let (header, mut plain) = (*record.first_chunk().unwrap(), vec![0; len + 1]);
+            let header = *record.first_chunk().unwrap();
+            let mut plain = vec![0; len + 1];
             let opened =
                 Opener::new(&keys(0)).unwrap().open_into(&header, &record[HEADER_BYTES..], &mut plain);
             assert_eq!((opened, &plain[..len]), (Ok(Opened::Data(len)), &content[..]));
@@ -371,7 +378,8 @@ mod tests {
 
     #[test]
     fn rekeys_at_each_record_limit() {
-        let (mut sealer, mut opener) = (Sealer::new(&keys(0)).unwrap(), Opener::new(&keys(0)).unwrap());
+        let mut sealer = Sealer::new(&keys(0)).unwrap();
+        let mut opener = Opener::new(&keys(0)).unwrap();
         let mut buffer = [0; 64];
         let mut seen = Vec::new();
         for _ in 0..3 {
@@ -391,8 +399,8 @@ mod tests {
 
     #[test]
     fn rejects_a_peer_that_does_not_rekey() {
-        let (mut sealer, mut opener) =
-            (Sealer::new(&keys(RECORDS_PER_KEY)).unwrap(), Opener::new(&keys(RECORDS_PER_KEY)).unwrap());
+        let mut sealer = Sealer::new(&keys(RECORDS_PER_KEY)).unwrap();
+        let mut opener = Opener::new(&keys(RECORDS_PER_KEY)).unwrap();
         assert!(open(&mut opener, &sealed(&mut sealer, b"the last")).is_ok());
         assert_eq!(
             open(&mut opener, &sealed(&mut sealer, b"one too many")),
@@ -402,7 +410,8 @@ mod tests {
 
     #[test]
     fn reports_alerts_and_rejects_invalid_records() {
-        let (mut sealer, mut opener) = (Sealer::new(&keys(0)).unwrap(), Opener::new(&keys(0)).unwrap());
+        let mut sealer = Sealer::new(&keys(0)).unwrap();
+        let mut opener = Opener::new(&keys(0)).unwrap();
         let mut buffer = [0; 64];
         let len = sealer.seal_alert(&mut buffer, CLOSE_NOTIFY);
         assert_eq!(open(&mut opener, &buffer[..len]).unwrap().0, Opened::Closed);

@@ -276,7 +276,8 @@ fn keys_are_updated_at_any_position_within_a_chunk() {
     let content = pattern(1 << 20);
     for records_left in 0..=sealed::RECORDS_PER_CHUNK as u64 + 1 {
         let (client, server, _) = handshake(suites()[0]);
-        let (mut client, mut server) = (TlsKeys::extract(client).unwrap(), TlsKeys::extract(server).unwrap());
+        let mut client = TlsKeys::extract(client).unwrap();
+        let mut server = TlsKeys::extract(server).unwrap();
         for keys in [&mut client.send, &mut client.receive, &mut server.send, &mut server.receive] {
             keys.sequence = RECORDS_PER_KEY - records_left;
         }

@@ -76,7 +76,8 @@ impl Pair {
 
 impl<P: Port> Pair<P> {
     pub fn over(a: P, b: P, protection: Protection, options: EndpointOptions) -> Self {
-        let (a_source, b_source) = (Arc::new(Source::default()), Arc::new(Source::default()));
+        let a_source = Arc::new(Source::default());
+        let b_source = Arc::new(Source::default());
         Self {
             a: packet(a, &a_source, EndpointOptions { seed: 1, ..options }, 32),
             b: packet(b, &b_source, EndpointOptions { seed: 2, ..options }, 32),
@@ -100,7 +101,8 @@ impl<P: Port> Pair<P> {
     pub fn add(&mut self, id: PathId) {
         let (a_keys, b_keys) = keys(id, 7, self.protection);
         let datagram_max_bytes = self.a.port().caps().datagram_max_bytes;
-        let (to_a, to_b) = (self.a.local(), self.b.local());
+        let to_a = self.a.local();
+        let to_b = self.b.local();
         let new = |peer, remote: SocketAddr, keys| NewPath { id, peer, remote, keys, datagram_max_bytes };
         self.a.add_path(new(B, to_b, a_keys)).unwrap();
         self.b.add_path(new(A, to_a, b_keys)).unwrap();

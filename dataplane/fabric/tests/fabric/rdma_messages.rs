@@ -127,9 +127,11 @@ fn every_field_over_its_limit_is_refused_and_named() {
         bytes[at..at + new.len()].copy_from_slice(new);
         Message::decode(&bytes).expect_err("it must be refused").to_string()
     };
-    let (request, grant) = (|| Message::Request(request()), || Message::Grant(grant()));
+    let request = || Message::Request(request());
+    let grant = || Message::Grant(grant());
     let slots = &(READS_PER_PATH as u16).to_le_bytes();
-    let (zero, longer) = (&0u32.to_le_bytes(), &(BUFFER_BYTES + 1).to_le_bytes());
+    let zero = &0u32.to_le_bytes();
+    let longer = &(BUFFER_BYTES + 1).to_le_bytes();
     let end = &u64::MAX.to_le_bytes();
     for (named, error) in [
         ("kind", with(request(), 1, &[5])),

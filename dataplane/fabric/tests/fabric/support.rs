@@ -211,7 +211,8 @@ impl Pair {
     }
 
     pub fn with(protection: Protection, options: TcpOptions) -> Self {
-        let (a_source, b_source) = (Arc::new(Source::default()), Arc::new(Source::default()));
+        let a_source = Arc::new(Source::default());
+        let b_source = Arc::new(Source::default());
         Self {
             a: Tcp::new(options, a_source.clone()).unwrap(),
             b: Tcp::new(options, b_source.clone()).unwrap(),

@@ -17,7 +17,8 @@ use crate::support::{
 fn both_sides_read_many_pieces_in_any_order() {
     for protection in PROTECTIONS {
         let mut pair = Pair::new(protection);
-        let (from_b, from_a) = (noise(1, 20 * MIB + 12345), noise(2, 5 * MIB + 1));
+        let from_b = noise(1, 20 * MIB + 12345);
+        let from_a = noise(2, 5 * MIB + 1);
         let blob_b = pair.b_source.add(&from_b, &[]);
         let blob_a = pair.a_source.add(&from_a, &[]);
         pair.connect(7, "127.0.0.1:0");
@@ -40,7 +41,8 @@ fn both_sides_read_many_pieces_in_any_order() {
             assert_eq!(result, Ok(expected.len() as u32));
             assert!(bytes == expected, "{protection:?}: piece {i} of the other direction differs");
         }
-        let (a, b) = (pair.a.counters(), pair.b.counters());
+        let a = pair.a.counters();
+        let b = pair.b.counters();
         assert_eq!((a.reads_posted, a.reads_done, a.reads_failed, a.reads_served), (21, 21, 0, 6));
         assert_eq!((b.reads_posted, b.reads_done, b.reads_failed, b.reads_served), (6, 6, 0, 21));
         assert_eq!((a.payload_bytes_in, b.payload_bytes_out), (from_b.len() as u64, from_b.len() as u64));

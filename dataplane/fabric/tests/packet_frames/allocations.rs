@@ -35,7 +35,8 @@ static ALLOCATOR: Counting = Counting;
 #[test]
 fn frames_are_made_and_opened_without_allocating() {
     let payload = vec![3; 1_396];
-    let (mut space, mut to) = (vec![0; 1_500], vec![0; payload.len()]);
+    let mut space = vec![0; 1_500];
+    let mut to = vec![0; payload.len()];
     for protection in PROTECTIONS {
         let (mut dialler, mut accepter) = pair(protection);
         let before = ALLOCATIONS.get();

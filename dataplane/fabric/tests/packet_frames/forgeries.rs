@@ -76,7 +76,8 @@ fn replayed_frames_are_rejected() {
 fn frames_cannot_be_put_together_from_others() {
     for protection in PROTECTIONS {
         let (mut dialler, _) = pair(protection);
-        let (all, others) = (frames(&mut dialler.sealer), frames(&mut dialler.sealer));
+        let all = frames(&mut dialler.sealer);
+        let others = frames(&mut dialler.sealer);
         for (a, b) in all.iter().zip(&others) {
             for cut in 1..a.1.len() {
                 let mut opener = pair(protection).1.opener;
@@ -117,7 +118,8 @@ fn other_keys_open_nothing() {
                 assert!(refused(opener, &frame).is_some(), "{label} opens {protection:?} {kind}");
                 // The frame is also rejected with a matching path number.
                 frame[4..8].copy_from_slice(&opener.path().to_le_bytes());
-                let (reject, newest) = (refused(opener, &frame), opener.newest());
+                let reject = refused(opener, &frame);
+                let newest = opener.newest();
                 assert!(reject.is_some() && newest == 0, "{label} opens readdressed {protection:?} {kind}");
             }
         }

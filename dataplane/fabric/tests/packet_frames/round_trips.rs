@@ -92,7 +92,8 @@ proptest! {
         let mut fitting = Vec::new();
         let len = dialler.sealer.control(&mut space, |body| {
             for message in &sent {
-                let (remaining, fits) = (body.remaining(), body.push(message));
+                let remaining = body.remaining();
+                let fits = body.push(message);
                 assert_eq!(fits, message.len_bytes() <= remaining);
                 fitting.extend(fits.then_some(*message));
             }

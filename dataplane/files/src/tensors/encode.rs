@@ -49,7 +49,8 @@ pub fn encode_tensors(
         encoders.lock().push(encoder);
         Ok(Some((index, body)))
     };
-    let (mut builder, mut body_bytes) = (DeltaBuilder::default(), 0);
+    let mut builder = DeltaBuilder::default();
+    let mut body_bytes = 0;
     let mut write_body = |encoded: Option<(u64, Vec<u8>)>| {
         let Some((index, body)) = encoded else { return Ok(()) };
         builder.push(index, body.len(), new.expected_hash(index));

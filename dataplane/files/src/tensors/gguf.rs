@@ -24,8 +24,10 @@ const ARRAY: u32 = 9;
 
 pub(super) fn tensors(reader: &mut impl Read, file_bytes: u64) -> Option<Vec<Tensor>> {
     let mut header = Header(reader.take(MAX_HEADER_BYTES));
-    let (_magic, version, tensor_count, key_count) =
-        (header.u32()?, header.u32()?, header.u64()?, header.u64()?);
+    let _magic = header.u32()?;
+    let version = header.u32()?;
+    let tensor_count = header.u64()?;
+    let key_count = header.u64()?;
     if !(2..=3).contains(&version) || tensor_count > MAX_TENSORS {
         return None;
     }
@@ -83,7 +85,8 @@ impl<R: Read> Header<R> {
             STRING => return (0..count).try_for_each(|_| self.u64().and_then(|len| self.skip(len))),
             ARRAY if depth < MAX_DEPTH => {
                 return (0..count).try_for_each(|_| {
-                    let (kind, count) = (self.u32()?, self.u64()?);
+                    let kind = self.u32()?;
+                    let count = self.u64()?;
                     self.skip_values(kind, count, depth + 1)
                 });
             }
@@ -94,7 +97,8 @@ impl<R: Read> Header<R> {
 
     /// Reads a tensor without its size, and with its offset in the data.
     fn tensor(&mut self) -> Option<Tensor> {
-        let (name, dimensions) = (self.name()?, self.u32().filter(|count| *count <= MAX_DIMENSIONS)?);
+        let name = self.name()?;
+        let dimensions = self.u32().filter(|count| *count <= MAX_DIMENSIONS)?;
         let shape = (0..dimensions).map(|_| self.u64()).collect::<Option<_>>()?;
         let (dtype, numbers) = match self.u32()? {
             0 => ("F32".to_owned(), Numbers::F32),

@@ -21,7 +21,8 @@ const MIN_SIGNS: u32 = 6;
 
 pub(super) fn tensors(reader: &mut (impl Read + Seek)) -> Option<Vec<Tensor>> {
     let mut archive = ZipArchive::new(reader).ok()?;
-    let (mut tensors, mut has_pickle) = (Vec::new(), false);
+    let mut tensors = Vec::new();
+    let mut has_pickle = false;
     for index in 0..archive.len() {
         let member = archive.by_index_raw(index).ok()?;
         let path: Vec<&[u8]> = member.name_raw().split(|byte| *byte == b'/').collect();
@@ -30,7 +31,8 @@ pub(super) fn tensors(reader: &mut (impl Read + Seek)) -> Option<Vec<Tensor>> {
             continue;
         }
         let layout = Layout { dtype: String::new(), shape: Vec::new(), size_bytes: member.compressed_size() };
-        let (offset_bytes, mut sample) = (member.data_start()?, Vec::new());
+        let offset_bytes = member.data_start()?;
+        let mut sample = Vec::new();
         member.take(SAMPLE_BYTES).read_to_end(&mut sample).ok()?;
         let mut tensor =
             Tensor { name: String::new(), layout, offset_bytes, numbers: guess_numbers(&sample) };

@@ -21,7 +21,8 @@ pub struct PieceEncoder {
 impl PieceEncoder {
     /// For pages of this size, one of [`Delta::PAGE_BYTES`](super::Delta::PAGE_BYTES).
     pub fn new(page_bytes: u32, compression: Compression) -> Self {
-        let (packer, differing) = (Packer::new(compression), Vec::new());
+        let packer = Packer::new(compression);
+        let differing = Vec::new();
         Self { unit: unit(page_bytes), packer, differing, extents: Vec::new(), data: Vec::new() }
     }
 

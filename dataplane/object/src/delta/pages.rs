@@ -97,11 +97,13 @@ impl PageBody {
     ) -> Result<Self, DeltaError> {
         const TRUNCATED: DeltaError = DeltaError::Format("truncated extent or unknown extent kind");
         let index = piece.index();
-        let (len, unit) = (Pieces::new(delta.target.size_bytes).len(index) as usize, unit(page_bytes));
+        let len = Pieces::new(delta.target.size_bytes).len(index) as usize;
+        let unit = unit(page_bytes);
         let (count, mut rest) = body.split_first_chunk().ok_or(TRUNCATED)?;
         let count = usize::from(u16::from_le_bytes(*count));
         let mut extents = Vec::with_capacity(count.min(rest.len() / 4));
-        let (mut end, mut packed_bytes) = (0, 0);
+        let mut end = 0;
+        let mut packed_bytes = 0;
         for _ in 0..count {
             let extent = Extent::read(&mut rest).ok_or(TRUNCATED)?;
             let begin = usize::from(extent.first) * unit;

@@ -65,7 +65,8 @@ impl SegmentEncoder {
     ) -> Result<Vec<u8>, E> {
         let piece_end = offset_bytes + piece.len() as u64;
         let pairs = &pairs[pairs.partition_point(|pair| pair.target.end <= offset_bytes)..];
-        let (mut body, mut encoded_end) = (Vec::new(), 0);
+        let mut body = Vec::new();
+        let mut encoded_end = 0;
         self.base.resize(piece.len(), 0);
         for pair in pairs.iter().take_while(|pair| pair.target.start < piece_end) {
             // A number that crosses the boundary of the piece is stored as new bytes.
@@ -76,9 +77,11 @@ impl SegmentEncoder {
             if len < MIN_ARRAY_BYTES {
                 continue;
             }
-            let (start, len) = ((start - offset_bytes) as usize, len as usize);
+            let start = (start - offset_bytes) as usize;
+            let len = len as usize;
             self.write_new_bytes(&piece[encoded_end..start], &mut body);
-            let (base, base_offset) = (&mut self.base[..len], pair.base_offset_bytes + skipped);
+            let base = &mut self.base[..len];
+            let base_offset = pair.base_offset_bytes + skipped;
             read(pair.base, base_offset, base)?;
             write_segment(&mut body, len, Some((pair.base, base_offset)), |body| {
                 self.differences.encode(pair.width, base, &piece[start..][..len], body);
@@ -140,7 +143,8 @@ impl SegmentBody {
         let piece = piece.index();
         let piece_bytes = Pieces::new(delta.target.size_bytes).len(piece) as usize;
         let damaged = |source| DeltaError::Packed { piece, source };
-        let (mut segments, mut start) = (Vec::new(), 0);
+        let mut segments = Vec::new();
+        let mut start = 0;
         while start < piece_bytes || !body.is_empty() {
             let len = u32::from_le_bytes(take(&mut body)?) as usize;
             let code_bytes = u32::from_le_bytes(take(&mut body)?) as usize;

@@ -102,7 +102,8 @@ impl PackIndex {
     /// # Errors
     /// [`PackError`].
     pub fn parse(size_bytes: u64, range: Range<u64>, index: &[u8]) -> Result<Self, PackError> {
-        let (expected, found) = (range.end.saturating_sub(range.start), index.len() as u64);
+        let expected = range.end.saturating_sub(range.start);
+        let found = index.len() as u64;
         let framed = range.end.checked_add(PACK_TRAILER_BYTES) == Some(size_bytes);
         if found != expected || found == 0 || !found.is_multiple_of(INDEX_ENTRY_BYTES) || !framed {
             return Err(PackError::Index { expected, found });

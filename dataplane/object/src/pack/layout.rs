@@ -32,7 +32,8 @@ impl Layout {
         if ends_before {
             self.close();
         }
-        let (pack, offset_bytes) = (self.closed_bytes.len(), self.contents_bytes);
+        let pack = self.closed_bytes.len();
+        let offset_bytes = self.contents_bytes;
         self.contents_bytes += len;
         self.count += 1;
         let ends_after = is_boundary(id, weight, self.pack_bytes());

@@ -172,7 +172,8 @@ impl ThinFooter {
             return None;
         }
         let (records, fixed) = bytes.split_at(bytes.len() - FIXED_BYTES);
-        let (mut extents, mut end) = (Vec::new(), 0);
+        let mut extents = Vec::new();
+        let mut end = 0;
         for record in records.as_chunks::<EXTENT_BYTES>().0 {
             let [offset_bytes, len, base_offset_bytes] =
                 [0, 1, 2].map(|at| u32::from_le_bytes(record.as_chunks::<4>().0[at]));

@@ -123,7 +123,8 @@ fn check_follows(before: &[u8], path: &[u8]) -> Result<(), TreeError> {
 fn check_record(tree: &Tree<&[u8]>, index: usize) -> Result<(), TreeError> {
     let record = tree.record(index);
     let path = || path_text(tree.path(index));
-    let (mode, flags) = (u32_at(record, field::MODE), u16_at(record, field::FLAGS));
+    let mode = u32_at(record, field::MODE);
+    let flags = u16_at(record, field::FLAGS);
     let entry = tree.entry(index);
     if flags & !RESTRICTED > EntryKind::Directory.flags() || flags != entry.flags() {
         return Err(TreeError::Flags { path: path(), flags });
@@ -164,9 +165,11 @@ fn mark_first_occurrences(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
         firsts[first / 64] |= 1 << (first % 64);
         // Read entries only for duplicates, because each access in hash order is a cache miss.
         for &(_, index) in &duplicates[1..] {
-            let (entry, size_bytes) = (tree.entry(index as usize), tree.entry(first).size_bytes);
+            let entry = tree.entry(index as usize);
+            let size_bytes = tree.entry(first).size_bytes;
             if entry.size_bytes != size_bytes {
-                let (blob, size_bytes) = (entry.blob, entry.size_bytes);
+                let blob = entry.blob;
+                let size_bytes = entry.size_bytes;
                 return Err(TreeError::SizeConflict { path: path_text(entry.path), blob, size_bytes });
             }
         }

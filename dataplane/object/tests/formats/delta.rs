@@ -30,8 +30,9 @@ pub fn encode(base: &[u8], new: &[u8], page_bytes: u32, compression: Compression
         Some(base) => OutboardBuilder::based_on(&base, new.len() as u64),
         None => OutboardBuilder::new(new.len() as u64),
     };
-    let (mut encoder, mut builder, mut bytes) =
-        (PieceEncoder::new(page_bytes, compression), DeltaBuilder::default(), vec![]);
+    let mut encoder = PieceEncoder::new(page_bytes, compression);
+    let mut builder = DeltaBuilder::default();
+    let mut bytes = vec![];
     let mut only = BlobId::of(base);
     let unit = page_bytes.min(PIECE as u32) as usize;
     let find_in_base =
@@ -193,7 +194,8 @@ fn each_malformation_has_its_own_error() {
 
     let other = sample::noise(b"another base", 3 * PIECE);
     let wrong = decode(&other, &valid, PIECE).expect_err("a wrong base");
-    let (needed, given) = (BlobId::of(&base), BlobId::of(&other));
+    let needed = BlobId::of(&base);
+    let given = BlobId::of(&other);
     assert_eq!(wrong, DeltaError::Base { needed, given });
     assert!(
         wrong.to_string().contains(&needed.to_string()) && wrong.to_string().contains(&given.to_string())

@@ -21,7 +21,8 @@ fn raw(contents: &[u8], index: &[(BlobId, u32)]) -> Vec<u8> {
 
 #[test]
 fn packs_that_are_refused() {
-    let (one, two) = (BlobId::of(b"one"), BlobId::of(b"two"));
+    let one = BlobId::of(b"one");
+    let two = BlobId::of(b"two");
     let good = raw(b"onetwo", &[(one, 3), (two, 3)]);
     PackReader::parse(good.as_slice()).expect("good").verify().expect("good");
     let error = |pack: &[u8]| PackReader::parse(pack).expect_err("refused");

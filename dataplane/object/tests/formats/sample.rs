@@ -33,7 +33,8 @@ pub type Built = Result<Tree<Vec<u8>>, TreeError>;
 
 /// All packs of these contents, given in the order of the tree.
 pub fn packs<'a>(contents: impl IntoIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
-    let (mut packs, mut open) = (Vec::new(), Vec::new());
+    let mut packs = Vec::new();
+    let mut open = Vec::new();
     let mut step = |step: PackStep<'_>| -> Result<(), Infallible> {
         match step {
             PackStep::Append(bytes) => open.extend_from_slice(bytes),

@@ -46,7 +46,8 @@ impl Example {
             |content: &Vec<u8>| SizedBlob { blob: BlobId::of(content), size_bytes: content.len() as u64 };
         let Ok(body) = SegmentEncoder::default()
             .encode(0, &self.target, &self.pairs, |base, at, to| self.read(base, at, to));
-        let (mut builder, target) = (DeltaBuilder::default(), sized(&self.target));
+        let mut builder = DeltaBuilder::default();
+        let target = sized(&self.target);
         builder.push(0, body.len(), *target.blob.as_bytes());
         [body, builder.finish_segments(self.bases.iter().map(sized).collect(), target).1].concat()
     }
@@ -97,7 +98,8 @@ fn unchanged_low_bits_take_no_space() {
 
 #[test]
 fn a_damaged_delta_causes_no_panic_and_no_read_beyond_a_base() {
-    let (example, mut refused) = (mixed(), 0);
+    let example = mixed();
+    let mut refused = 0;
     let bytes = example.encode();
     for position in 0..bytes.len() {
         assert!(example.apply(&bytes[..position], 999).is_err());
@@ -113,7 +115,8 @@ fn a_damaged_delta_causes_no_panic_and_no_read_beyond_a_base() {
 /// Only decoding is fixed, because the bytes of a frame depend on the version of zstd.
 #[test]
 fn golden_delta_of_version_2() {
-    let (example, path) = (mixed(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/delta.v2"));
+    let example = mixed();
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/delta.v2");
     if std::env::var_os("VELO_GOLDEN").is_some_and(|mode| mode == "write") && !path.exists() {
         std::fs::write(&path, example.encode()).expect("the folder can be written");
     }

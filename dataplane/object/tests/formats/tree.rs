@@ -90,7 +90,8 @@ fn the_raw_table_is_otherwise_good() {
 
 #[test]
 fn paths_that_are_refused() {
-    let (long, deep) = ([b'x'; 256], b"d/".repeat(2048));
+    let long = [b'x'; 256];
+    let deep = b"d/".repeat(2048);
     for (path, expected) in [
         (b"".as_slice(), PathError::Empty),
         (b"/etc/passwd", PathError::Absolute),

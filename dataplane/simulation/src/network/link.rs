@@ -125,7 +125,8 @@ impl LinkState {
         ecn: &mut Ecn,
         random: &mut Random,
     ) -> Outcome {
-        let (link, counters) = (&self.link, &mut self.counters);
+        let link = &self.link;
+        let counters = &mut self.counters;
         if len > link.datagram_max_bytes {
             counters.too_long += 1;
             return Outcome::Dropped;

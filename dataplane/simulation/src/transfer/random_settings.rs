@@ -28,7 +28,8 @@ impl Transfer {
         // Half of the runs have the worst value of each fault, the others any value up to it.
         let worst = random.one_in(2);
         let mut up_to = |max: f64| if worst { max } else { max * random.fraction() };
-        let (duplication, corruption) = (up_to(0.5), up_to(0.01));
+        let duplication = up_to(0.5);
+        let corruption = up_to(0.01);
         let reordering = Reordering { probability: up_to(0.2), frames: up_to(64.0) as u32 };
         for link in [&mut transfer.down, &mut transfer.up] {
             link.duplication = duplication;

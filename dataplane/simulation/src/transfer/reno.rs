@@ -99,7 +99,8 @@ impl Reno {
         let word = |at: usize| {
             bytes.get(at..at + 8).and_then(|word| word.try_into().ok()).map_or(0, u64::from_le_bytes)
         };
-        let (number, stamp) = (word(0), word(8));
+        let number = word(0);
+        let stamp = word(8);
         if to == self.receiver {
             let sender_address = network.address(self.sender);
             network.send(Timestamp(now), self.receiver, |buffer| {

@@ -18,8 +18,10 @@ impl Transfer {
         let line_rate = self.down.rate_bytes_per_s / datagram * (datagram + header_bytes);
         let receiver = world.add_station(up, down, self, self.paced.then_some(line_rate));
         for _ in 0..self.senders {
-            let (uplink, downlink) = (self.sender.clone(), self.sender.clone());
-            let (uplink, downlink) = (world.network.add_link(uplink), world.network.add_link(downlink));
+            let uplink = self.sender.clone();
+            let downlink = self.sender.clone();
+            let uplink = world.network.add_link(uplink);
+            let downlink = world.network.add_link(downlink);
             let sender = world.add_station(uplink, downlink, self, None);
             world.connect(receiver, sender, self);
             world.fetch(receiver, sender, self.bytes, self.reads);

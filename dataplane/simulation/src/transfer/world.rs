@@ -304,7 +304,8 @@ impl World {
                         self.poll_station(station);
                     }
                     None => {
-                        let (now, to) = (self.now, delivery.to);
+                        let now = self.now;
+                        let to = delivery.to;
                         let bytes = delivery.arrival.datagram.to_vec();
                         for reno in &mut self.reno_flows {
                             reno.handle_arrival(now, to, &bytes, &mut self.network);
@@ -474,8 +475,8 @@ fn receive(endpoint: &mut Endpoint, now: Timestamp, rx_datagram: RxDatagram<'_>)
     if let Some(ScatterTarget { head_bytes, payload_bytes, buffer }) = endpoint.scatter_target()
         && let Some((head, payload)) = datagram.split_at_mut_checked(head_bytes)
     {
-        let (scattered, fits) =
-            (payload.len().min(buffer.len()), payload.len() <= payload_bytes.min(buffer.len()));
+        let scattered = payload.len().min(buffer.len());
+        let fits = payload.len() <= payload_bytes.min(buffer.len());
         buffer[..scattered].copy_from_slice(&payload[..scattered]);
         if scattered < buffer.len()
             && let Some(last) = buffer.last_mut()

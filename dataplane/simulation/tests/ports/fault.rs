@@ -23,7 +23,8 @@ fn wire() -> (SimulatedPort, SimulatedPort) {
 
 /// Sends [`COUNT`] numbered datagrams from `a` to `b` and returns what arrived.
 fn run(a: &mut impl Port, b: &mut impl Port) -> Vec<(u32, Vec<u8>)> {
-    let (mut next, mut arrived) = (0u32, Vec::new());
+    let mut next = 0u32;
+    let mut arrived = Vec::new();
     let start = Instant::now();
     let mut quiet_since = None;
     loop {
@@ -129,10 +130,8 @@ fn reordering_is_bounded() {
 fn in_a_blackout_nothing_comes_through_in_either_direction() {
     for sending in [true, false] {
         let (a, b) = wire();
-        let (mut a, mut b) = (
-            FaultyPort::new(a, 1, Faults::default(), Faults::default()),
-            FaultyPort::new(b, 2, Faults::default(), Faults::default()),
-        );
+        let mut a = FaultyPort::new(a, 1, Faults::default(), Faults::default());
+        let mut b = FaultyPort::new(b, 2, Faults::default(), Faults::default());
         let switch = if sending { a.blackout() } else { b.blackout() };
         switch.set(true);
         assert!(run(&mut a, &mut b).is_empty());

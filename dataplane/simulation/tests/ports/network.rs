@@ -190,7 +190,8 @@ fn many_senders_share_the_receivers_link() {
             network.send(Timestamp(0), *from, |space| write(space, address(1), &[0; 1_000]));
         }
     }
-    let (mut count, mut last) = (0, 0);
+    let mut count = 0;
+    let mut last = 0;
     while let Some(delivery) = network.poll(Timestamp(u64::MAX / 2_000)) {
         assert_eq!(delivery.to, receiver);
         (count, last) = (count + 1, delivery.at.0);
@@ -258,7 +259,8 @@ fn a_real_time_network_advances_by_itself() {
 fn a_full_port_applies_backpressure() {
     let (network, up, ..) = network(1, Link { queue_bytes: 50_000, ..Link::new(1_000_000, 0) });
     let mut ports = SimulatedPort::for_all_hosts(network, Clock::Virtual);
-    let (mut sent, mut requested) = (0, 0);
+    let mut sent = 0;
+    let mut requested = 0;
     for ms in 0..100 {
         ports[0].advance(Timestamp(ms * MS));
         sent += ports[0]

@@ -121,7 +121,8 @@ fn a_reader_waits_for_each_piece_once() {
     let mut file = named.reopen().expect("a descriptor");
     file.write_all(&[0xee; 10]).expect("written");
     let (waits, waited) = std::sync::mpsc::channel();
-    let (late, written) = (content.clone(), file.try_clone().expect("a clone"));
+    let late = content.clone();
+    let written = file.try_clone().expect("a clone");
     let mut written: File = written;
     let (client, _server) = served(move |request, connection| match request {
         Request::Open { partial: true, .. } => {
@@ -201,7 +202,8 @@ fn calls_are_answered_in_any_order() {
         }
     });
     let (mut calls, responses) = client.serve().expect("serving");
-    let (first, second) = (calls.next_call().expect("one"), calls.next_call().expect("two"));
+    let first = calls.next_call().expect("one");
+    let second = calls.next_call().expect("two");
     assert_eq!((first.payload, second.payload.clone()), (vec![1], vec![2]));
     responses.respond(second.call, Ok(second.payload)).expect("answered");
     std::thread::spawn(move || responses.respond(first.call, Err(Failure::denied("no"))))

@@ -130,7 +130,8 @@ fn descriptors_of_malformed_frames_are_closed() {
 #[test]
 fn too_many_descriptors_and_those_in_the_middle_are_refused_and_closed() {
     let (a, b) = UnixStream::pair().expect("a pair");
-    let (mut sender, mut b) = (Connection::new(a.try_clone().expect("a clone")), Connection::new(b));
+    let mut sender = Connection::new(a.try_clone().expect("a clone"));
+    let mut b = Connection::new(b);
     let (reader, writer) = pipe();
     let many = vec![writer.as_fd(); MAX_DESCRIPTORS + 1];
     assert!(matches!(sender.send_request(&Request::Jobs, &many), Err(FrameError::InvalidDescriptors)));

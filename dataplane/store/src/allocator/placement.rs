@@ -56,7 +56,8 @@ impl Allocator {
         if shortfalls.is_empty() {
             return Some(emptiest.clone());
         }
-        let (started, mut oldest_files) = (Instant::now(), HashMap::<BlobId, &Arc<Volume>>::new());
+        let started = Instant::now();
+        let mut oldest_files = HashMap::<BlobId, &Arc<Volume>>::new();
         let evictable = self.evictable().unwrap_or_default();
         for (shortfall, volume) in shortfalls {
             let mut files = evictable.clone();

@@ -102,7 +102,9 @@ fn nothing_is_evicted_after_the_store_was_closed() {
 #[test]
 fn the_background_check_evicts_only_idle_cache_below_the_share() {
     let Some(disks) = Disks::mount(&[100]) else { return };
-    let (store, mut history, start) = (disks.open(), ClockHistory::default(), Instant::now());
+    let store = disks.open();
+    let mut history = ClockHistory::default();
+    let start = Instant::now();
     let [held, old] = [1, 2].map(|byte| cache(&store, byte));
     let mut hold = store.hold();
     hold.add(held);
@@ -177,7 +179,8 @@ fn a_touched_blob_joins_the_working_set() {
 #[test]
 fn a_restarted_store_waits_for_holds() {
     let Some(disks) = Disks::mount(&[100]) else { return };
-    let (store, start) = (disks.open(), Instant::now());
+    let store = disks.open();
+    let start = Instant::now();
     let blobs = [1, 2, 3].map(|byte| cache(&store, byte));
     store.close().expect("flushed");
     drop(store);
@@ -196,7 +199,8 @@ fn a_restarted_store_waits_for_holds() {
 #[test]
 fn a_restarted_client_has_time_to_renew_its_hold() {
     let Some(disks) = Disks::mount(&[100]) else { return };
-    let (store, start) = (disks.open(), Instant::now());
+    let store = disks.open();
+    let start = Instant::now();
     let blobs = [1, 2, 3].map(|byte| cache(&store, byte));
     store.expect_hold_renewal([blobs[0]]);
     disks.occupy(0, 50);

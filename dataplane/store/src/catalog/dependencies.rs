@@ -38,7 +38,8 @@ impl Dependencies {
 
     /// Returns the direct and indirect bases of these files.
     pub fn ancestors(&self, files: impl IntoIterator<Item = BlobId>) -> HashSet<BlobId> {
-        let (mut ancestors, mut pending) = (HashSet::new(), Vec::from_iter(files));
+        let mut ancestors = HashSet::new();
+        let mut pending = Vec::from_iter(files);
         while let Some(file) = pending.pop() {
             pending
                 .extend(self.bases.get(&file).into_iter().flatten().filter(|base| ancestors.insert(**base)));
@@ -48,7 +49,8 @@ impl Dependencies {
 
     /// Returns the direct and indirect dependents of a file.
     pub fn descendants(&self, base: BlobId) -> HashSet<BlobId> {
-        let (mut descendants, mut pending) = (HashSet::new(), vec![base]);
+        let mut descendants = HashSet::new();
+        let mut pending = vec![base];
         while let Some(file) = pending.pop() {
             pending.extend(self.dependents(&file).filter(|pack| descendants.insert(*pack)));
         }

@@ -141,7 +141,8 @@ fn encode_stamp(Stamp { inode, size_bytes, modified, changed }: Stamp) -> Vec<u8
 
 fn decode_stamp(bytes: &[u8]) -> Option<Stamp> {
     let numbers = <[[u8; 8]; 6]>::try_from(bytes.as_chunks::<8>().0).ok()?.map(i64::from_le_bytes);
-    let (inode, size_bytes) = (numbers[0].cast_unsigned(), numbers[1].cast_unsigned());
+    let inode = numbers[0].cast_unsigned();
+    let size_bytes = numbers[1].cast_unsigned();
     Some(Stamp { inode, size_bytes, modified: (numbers[2], numbers[3]), changed: (numbers[4], numbers[5]) })
 }
 
@@ -249,7 +250,8 @@ impl Index {
         changed: &[IndexEntry],
         operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
     ) -> Result<(), StoreError> {
-        let (ids, mut added_packs) = (changed.iter().map(|entry| &entry.id).collect(), 0);
+        let ids = changed.iter().map(|entry| &entry.id).collect();
+        let mut added_packs = 0;
         let written = self.write(|tables, txn| {
             let before = tables.packs_among(txn, &ids)?;
             operation(tables, txn)?;

@@ -172,7 +172,8 @@ impl Catalog {
                         remove_file(&path)?;
                         continue;
                     };
-                    let (size_bytes, is_copy) = (mapped.size_bytes(), self.index.file(&id)?.is_some());
+                    let size_bytes = mapped.size_bytes();
+                    let is_copy = self.index.file(&id)?.is_some();
                     if !is_copy {
                         let stored_bytes = path.metadata().at(&path)?.blocks() * 512;
                         let record = FileRecord {

@@ -26,7 +26,8 @@ type Bases = HashMap<(BlobId, u8), Vec<BlobId>>;
 impl Catalog {
     /// Rebuilds the index, and hashes the files of the volumes in `suspect_volumes`. Returns the quarantined ids.
     pub fn rebuild_index(&self, suspect_volumes: &[u8]) -> Result<Vec<BlobId>, StoreError> {
-        let (mut damaged, mut bases) = (Vec::new(), Bases::new());
+        let mut damaged = Vec::new();
+        let mut bases = Bases::new();
         let mut entries = self.shared.volumes.on_each_volume(|volume| {
             if volume.is_memory() {
                 return Ok(Vec::new());
@@ -117,7 +118,8 @@ impl Catalog {
     ) -> Result<Vec<IndexEntry>, StoreError> {
         volume.dir.create_layout()?;
         let last_used = self.files.last_use_times();
-        let (mut entries, mut rejected) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut rejected = Vec::new();
         for (kind, folder) in folders(&volume.dir) {
             for name in list_dir(&folder)? {
                 let path = folder.join(&name);
@@ -188,7 +190,8 @@ impl Catalog {
             // After a lost write, the page cache has data that the disk lacks.
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
         }
-        let (mut contents, mut extents) = (Vec::new(), Extents::default());
+        let mut contents = Vec::new();
+        let mut extents = Extents::default();
         if record.kind == FileKind::Pack {
             if let Some((size_bytes, footer)) = find_footer(id, &file, file.metadata().at(path)?.len())? {
                 (record.size_bytes, extents) = (size_bytes, footer.extents);

@@ -111,7 +111,8 @@ impl Draft {
     /// # Errors
     /// [`StoreError::Full`].
     pub fn reserve(&self, wanted: &[Range<u64>]) -> Result<(), StoreError> {
-        let (pieces, have) = (self.pieces(), self.staging.have());
+        let pieces = self.pieces();
+        let have = self.staging.have();
         let indexes = wanted.iter().flat_map(|range| range.start..range.end.min(pieces.count()));
         if (indexes.clone().count() as u64) < pieces.count() {
             self.staging.record_use();
@@ -178,12 +179,14 @@ impl Draft {
 
     /// Merges the values of the first `size_bytes`, all of whose pieces must be here.
     pub(super) fn outboard(&self, size_bytes: u64) -> Result<Outboard, StoreError> {
-        let (key, count) = (self.staging.id(), Pieces::new(size_bytes).count());
+        let key = self.staging.id();
+        let count = Pieces::new(size_bytes).count();
         if count < 2 || size_bytes > self.staging.size_bytes() {
             let present_bytes = self.staging.size_bytes();
             return Err(StoreError::SizeConflict { blob: key, present_bytes, requested_bytes: size_bytes });
         }
-        let (mut builder, mut missing) = (OutboardBuilder::new(size_bytes), count);
+        let mut builder = OutboardBuilder::new(size_bytes);
+        let mut missing = count;
         for (index, value) in self.values.read().range(..count).filter(|(index, _)| self.staging.has(**index))
         {
             builder.set(*index, *value);

@@ -252,7 +252,8 @@ impl OpenDraft {
     /// [`StoreError::Incomplete`], [`StoreError::SizeConflict`], [`StoreError::Ended`]. After [`StoreError::Full`],
     /// [`StoreError::LostWrite`] or [`StoreError::Io`], the draft has ended.
     pub fn commit(&self, size_bytes: u64) -> Result<SizedBlob, StoreError> {
-        let (staging, key) = (self.staging(), self.staging().id());
+        let staging = self.staging();
+        let key = self.staging().id();
         if staging.size_bytes() != MAX_UNSIZED_BYTES && size_bytes != staging.size_bytes() {
             let present_bytes = staging.size_bytes();
             return Err(StoreError::SizeConflict { blob: key, present_bytes, requested_bytes: size_bytes });
@@ -287,7 +288,8 @@ impl OpenDraft {
 
 impl Drop for OpenDraft {
     fn drop(&mut self) {
-        let (staging, is_empty) = (self.staging(), self.staging().have().is_empty() && self.is_clean());
+        let staging = self.staging();
+        let is_empty = self.staging().have().is_empty() && self.is_clean();
         let closed = match &self.saved {
             Some(_) if staging.is_sink() && !is_empty => staging.abandon(),
             Some(_) if !is_empty || staging.lacks_memory() => {

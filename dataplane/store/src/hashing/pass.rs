@@ -86,7 +86,8 @@ fn hash_each(
         read.fetch_add(size_bytes, Relaxed);
         return Ok(BlobHash { id, outboard: None });
     }
-    let (pieces, data) = (Pieces::new(size_bytes), data_ranges(source, size_bytes).map_err(CopyError::Read)?);
+    let pieces = Pieces::new(size_bytes);
+    let data = data_ranges(source, size_bytes).map_err(CopyError::Read)?;
     let piece = |buffer: &mut [u8], index: u64| -> Result<[u8; 32], CopyError> {
         let range = pieces.range(index);
         let len = range.end - range.start;

@@ -63,8 +63,8 @@ impl InPlace {
     }
 
     fn holds_blob(&self, reference: &Reference, file: &File) -> Result<bool, StoreError> {
-        let (pieces, outboard) =
-            (Pieces::new(reference.size_bytes()), self.references.required_outboard(reference)?);
+        let pieces = Pieces::new(reference.size_bytes());
+        let outboard = self.references.required_outboard(reference)?;
         let indexes: Vec<u64> = (0..pieces.count()).collect();
         self.hasher.pieces_match(&reference.id, file, pieces, outboard.as_ref(), &indexes)
     }
@@ -104,7 +104,8 @@ impl InPlace {
             Err(StoreError::NotFound(_)) => return Ok(None),
             opened => opened?,
         };
-        let (id, size_bytes) = (reference.id, reference.size_bytes());
+        let id = reference.id;
+        let size_bytes = reference.size_bytes();
 
         let pieces = self.hasher.damaged_pieces(
             &id,

@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn a_write_that_was_lost_while_copying_is_an_error() {
-        let (copied, flushes) = (AtomicU64::new(FLUSH_BYTES), AtomicU64::new(0));
+        let copied = AtomicU64::new(FLUSH_BYTES);
+        let flushes = AtomicU64::new(0);
         let lost = || {
             flushes.fetch_add(1, Relaxed);
             Err(std::io::Error::other("lost"))

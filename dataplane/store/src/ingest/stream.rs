@@ -54,7 +54,8 @@ pub(super) fn map_pieces(
     let last_len = fill(reader, &mut last)?;
     let input = Mutex::new(Input { reader, ended: last_len < last.len(), last, last_len, count: 0 });
     let work = |max_pieces: usize| {
-        let (mut buffer, mut values) = (hasher.buffers.take(), Vec::new());
+        let mut buffer = hasher.buffers.take();
+        let mut values = Vec::new();
         while values.len() < max_pieces {
             let Some(index) = input.lock().next_piece(&mut buffer)? else { break };
             values.push((index, job(index, &buffer).inspect_err(|_| input.lock().ended = true)?));

@@ -105,7 +105,8 @@ impl Scrubber {
     }
 
     fn run_pass(&self, position: &mut Position, control: &ScanControl) -> Result<(), StoreError> {
-        let (counts, mut saved) = (&self.shared.counts, Instant::now());
+        let counts = &self.shared.counts;
+        let mut saved = Instant::now();
         let started_s = if position.after.is_some() { position.started_s } else { now_s() };
         loop {
             let stored = self.catalog.index.files(position.after.as_ref(), 1)?.pop().map(|(id, _)| id);

@@ -107,11 +107,14 @@ fn check_truncated(files: &OpenFiles, since: u64, checks: &CheckQueue) {
 /// Runs until the maintenance ends.
 pub(crate) fn run(references: &References, pins: &Pins, files: &OpenFiles, checks: &CheckQueue) {
     let mut watches = Watches::default();
-    let (mut generation, mut next_update, mut cursor) = (None, Instant::now(), None);
+    let mut generation = None;
+    let mut next_update = Instant::now();
+    let mut cursor = None;
     let mut lru_time = 0;
     while checks.sleep(TICK) {
         check_truncated(files, std::mem::replace(&mut lru_time, files.tick()), checks);
-        let (mut changed, now) = (watches.drain_changed(), Instant::now());
+        let mut changed = watches.drain_changed();
+        let now = Instant::now();
         if generation != Some(references.generation()) && now >= next_update {
             generation = Some(references.generation());
             watches.update(references, &mut changed);
@@ -143,14 +146,16 @@ mod tests {
         let model = dir.path().join("model");
         fs::create_dir(&model).expect("a directory");
         let ids = [1, 2].map(|byte: u8| {
-            let (path, content) = (model.join(byte.to_string()), vec![byte; 2 << 20]);
+            let path = model.join(byte.to_string());
+            let content = vec![byte; 2 << 20];
             fs::write(&path, &content).expect("free space");
             let file = File::open(path).expect("a file");
             store
                 .register_in_place(vec![OfferedFile { file, blob: BlobId::of(&content), mtime_ns: 0 }])
                 .expect("kept")[0]
         });
-        let (mut watches, mut added) = (Watches::default(), HashSet::new());
+        let mut watches = Watches::default();
+        let mut added = HashSet::new();
         watches.update(&store.0.references, &mut added);
         assert_eq!((added, watches.directories.len()), (ids.into(), 1));
         fs::write(model.join("unrelated"), b"").expect("free space");

@@ -155,7 +155,8 @@ impl Loader {
         mapped: &Arc<MappedFile>,
         temp_file: &TempFile,
     ) -> Result<(), StoreError> {
-        let (id, path) = (&located.file, self.catalog.path(&located.file, &located.record));
+        let id = &located.file;
+        let path = self.catalog.path(&located.file, &located.record);
         let outboard = self.catalog.outboard(id)?.ok_or(StoreError::NoOutboard(*id))?;
         let source = File::open(&path).map_err(|_| StoreError::NotFound(*id))?;
         let holes = holes(&source, located.size_bytes).at(&path)?;
@@ -164,7 +165,8 @@ impl Loader {
             if self.shared.checks.is_closed() {
                 return Err(StoreError::Closed);
             }
-            let (len, expected) = (outboard.pieces().len(index) as usize, Expected::Piece(&outboard, index));
+            let len = outboard.pieces().len(index) as usize;
+            let expected = Expected::Piece(&outboard, index);
             if holes.contains(index) && Verified::<&[u8]>::check_hole(len, expected).is_ok() {
                 return mapped.store(index, None).map(drop).map_err(write_error);
             }

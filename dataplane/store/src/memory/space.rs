@@ -147,7 +147,8 @@ impl MemorySpace {
         if bytes > self.shared.volumes.memory_bytes || self.shortfall(volume, bytes) == 0 {
             return Vec::new();
         }
-        let (files, last_used) = (&self.catalog.files, self.catalog.files.last_use_times());
+        let files = &self.catalog.files;
+        let last_used = self.catalog.files.last_use_times();
         let used_before = files.tick().saturating_sub(min_idle.as_micros() as u64);
         let mut unused = Vec::new();
         for (id, bytes) in

@@ -109,7 +109,8 @@ impl WriteBehind {
         match &staged.memory {
             InMemory::Received(_, mapped) if self.pins.protects(&staged.id) => {
                 // The commit may wait for another transfer of this blob, so it must not hold the lock.
-                let (mapped, mut copy) = (mapped.clone(), self.copy_of(&staged.id).lock().take());
+                let mapped = mapped.clone();
+                let mut copy = self.copy_of(&staged.id).lock().take();
                 self.finish(&mut copy, &mapped, staged)
             }
             _ => self.publisher.publish(&[staged], None),
@@ -211,7 +212,8 @@ impl WriteBehind {
             }) && let Some(mut copy) = self.copy_of(&id).try_lock()
                 && (copy.is_some() || staging.remaining() > 0)
             {
-                let (mut pieces, holes) = (staging.have(), staging.holes());
+                let mut pieces = staging.have();
+                let holes = staging.holes();
                 holes.iter().for_each(|index| _ = pieces.remove(index));
                 let _ = self.advance(&mut copy, mapped, pieces.iter());
             }
@@ -241,7 +243,8 @@ impl WriteBehind {
         let Some(DiskCopy { temp_file, file, reservation: _reserved, .. }) = copy.take() else {
             return Ok(());
         };
-        let (volume, path) = (temp_file.volume().clone(), temp_file.path().to_owned());
+        let volume = temp_file.volume().clone();
+        let path = temp_file.path().to_owned();
         self.publisher.publish(&[StagedFile { volume, path, file: Some(file), ..in_memory }], None)
     }
 
@@ -260,7 +263,8 @@ impl WriteBehind {
                 return Err(StoreError::Closed);
             }
             let range = copy.pieces.range(missing[at as usize]);
-            let (offset, len) = (range.start, range.end - range.start);
+            let offset = range.start;
+            let len = range.end - range.start;
             let bytes = mapped.range(range).ok_or(std::io::ErrorKind::OutOfMemory).at("the memory tier")?;
             let written = copy.writer.write(&copy.file, bytes.as_ref(), offset);
             written.map_err(|error| copy.temp_file.write_error(&self.spooler, error, len))?;
@@ -279,8 +283,8 @@ impl WriteBehind {
             let (temp_file, file) = TempFile::create(&self.spooler, &reservation.volume)?;
             file.set_len(size_bytes)
                 .map_err(|error| temp_file.write_error(&self.spooler, error, size_bytes))?;
-            let (writer, pieces) =
-                (PieceWriter::with_direct_io(&file, size_bytes, self.direct_io), Pieces::new(size_bytes));
+            let writer = PieceWriter::with_direct_io(&file, size_bytes, self.direct_io);
+            let pieces = Pieces::new(size_bytes);
             Ok(DiskCopy {
                 temp_file,
                 file: Arc::new(file),

@@ -103,7 +103,8 @@ impl Pins {
         // Without steps, the image is the base.
         let image = if steps.is_empty() { None } else { self.catalog.locate(&root.blob)? };
         let mut files: Vec<BlobId> = image.map(|located| located.file).into_iter().collect();
-        let (version_file_count, mut is_complete) = (files.len() + 1, true);
+        let version_file_count = files.len() + 1;
+        let mut is_complete = true;
         for id in steps.iter().step_by(2).rev().chain(base).map(|id| BlobId::from_bytes(*id)) {
             let located = self.catalog.locate(&id)?;
             is_complete &= located.is_some();

@@ -115,7 +115,8 @@ impl Spares {
     }
 
     fn is_intact(&self, location: &Reference) -> Result<bool, StoreError> {
-        let (file, outboard) = (location.open()?, self.references.required_outboard(location)?);
+        let file = location.open()?;
+        let outboard = self.references.required_outboard(location)?;
         let pieces = Pieces::new(location.size_bytes());
         let indexes: Vec<u64> = (0..pieces.count()).collect();
         self.hasher.pieces_match(&location.id, &file, pieces, outboard.as_ref(), &indexes)

@@ -52,7 +52,8 @@ impl AssembledFiles {
 fn assemble(catalog: &Catalog, id: &BlobId, located: &BlobLocation) -> Result<File, StoreError> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut file = File::from(rustix::fs::memfd_create("velo-pack", flags).at(NAME)?);
-    let (pieces, mut hasher) = (Pieces::new(located.size_bytes), blake3::Hasher::new());
+    let pieces = Pieces::new(located.size_bytes);
+    let mut hasher = blake3::Hasher::new();
     let mut buffer = vec![0; PIECE_BYTES as usize];
     for index in 0..pieces.count() {
         let piece = &mut buffer[..pieces.len(index) as usize];

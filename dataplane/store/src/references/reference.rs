@@ -175,7 +175,8 @@ impl Reference {
         let Some(current) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) else {
             return State::Absent;
         };
-        let (current, rejected) = (Stamp::of(&current), self.probe_history.lock().rejected);
+        let current = Stamp::of(&current);
+        let rejected = self.probe_history.lock().rejected;
         if current == self.stamp {
             State::Same
         } else if current.size_bytes != self.size_bytes() {

@@ -49,7 +49,8 @@ pub(super) fn plan(
     }
     // Bases come before their dependents, which are then charged only for their own bytes.
     candidates.sort_by_cached_key(|(files, extents)| (files.len(), Reverse(total_bytes(extents))));
-    let (mut chosen, mut ancestors) = (BTreeMap::new(), HashMap::new());
+    let mut chosen = BTreeMap::new();
+    let mut ancestors = HashMap::new();
     for (mut files, mut extents) in candidates {
         extents.retain(|extent| !chosen.contains_key(&extent.offset_bytes));
         files.retain(|file| !ancestors.contains_key(file));

@@ -99,7 +99,8 @@ impl HaveMap {
         }
         let mut states = vec![0; count as usize];
         file.read_exact_at(&mut states, HEADER_BYTES as u64)?;
-        let (mut have, mut holes) = (PieceSet::new(count), PieceSet::new(count));
+        let mut have = PieceSet::new(count);
+        let mut holes = PieceSet::new(count);
         for (index, state) in states.into_iter().enumerate() {
             if state == PRESENT || state == HOLE {
                 have.insert(index as u64);

@@ -146,13 +146,14 @@ impl Store {
         self.0.checker.check_for_peer(id)?;
         Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|source| match source {
             BlobSource::Complete(located) => {
-                let (size_bytes, count) = (located.size_bytes, Pieces::new(located.size_bytes).count());
+                let size_bytes = located.size_bytes;
+                let count = Pieces::new(located.size_bytes).count();
                 let holes = self.0.catalog.known_holes(located).unwrap_or_else(|_| PieceSet::new(count));
                 AvailablePieces { size_bytes, have: PieceSet::full(count), holes }
             }
             BlobSource::Referenced(reference) => {
-                let (size_bytes, count) =
-                    (reference.size_bytes(), Pieces::new(reference.size_bytes()).count());
+                let size_bytes = reference.size_bytes();
+                let count = Pieces::new(reference.size_bytes()).count();
                 let holes = reference.open_sparse().and_then(|file| holes(&file, size_bytes).ok());
                 AvailablePieces {
                     size_bytes,
@@ -277,7 +278,8 @@ impl Store {
         self.0.hasher.trim_memory();
         self.0.reader.assembled.close_idle();
         let (files, packs) = self.0.catalog.index.count()?;
-        let ((in_place, unavailable), volumes) = (self.0.references.count(), &self.0.shared.volumes);
+        let (in_place, unavailable) = self.0.references.count();
+        let volumes = &self.0.shared.volumes;
         // Fail if the disk with the databases is unavailable.
         volumes.home().space.free_and_total_bytes()?;
         let incomplete_pins = self.incomplete_pins().len() as u64;

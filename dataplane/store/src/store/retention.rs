@@ -284,7 +284,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
     pub fn remove_cached(&self, ids: &[BlobId]) -> Result<RemovalStats, StoreError> {
-        let (mut removable, mut intact) = (Vec::new(), HashSet::new());
+        let mut removable = Vec::new();
+        let mut intact = HashSet::new();
         for id in ids {
             let needs_proof = self.0.pins.relies_on_chain(id) && self.has_file(id)?;
             if !needs_proof || self.0.verifier.verify_chain(*id, &mut intact, &ScanControl::default())? {
@@ -324,7 +325,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Database`].
     pub fn locate(&self, id: &BlobId) -> Result<Option<(BlobId, Option<u64>)>, StoreError> {
-        let (located, files) = (self.0.catalog.locate(id)?, &self.0.catalog.files);
+        let located = self.0.catalog.locate(id)?;
+        let files = &self.0.catalog.files;
         Ok(located.map(|located| (located.file, files.last_use_ms(&located.file, located.record.last_used))))
     }
 

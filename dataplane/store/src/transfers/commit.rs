@@ -64,7 +64,8 @@ impl Committer {
         order.dedup_by_key(|staging| Arc::as_ptr(staging));
         let mut phases: Vec<MutexGuard<'_, Phase>> =
             order.iter().map(|staging| staging.lock_phase()).collect();
-        let (mut staged_files, mut ready) = (Vec::new(), Vec::new());
+        let mut staged_files = Vec::new();
+        let mut ready = Vec::new();
         for (staging, phase) in order.iter().zip(&mut phases) {
             // A transfer that fails here is committed alone below, which reports its error. So is one in memory.
             if let Ok(Some(staged)) = staging.staged_file(&self.hasher, **phase)

@@ -65,7 +65,8 @@ pub(crate) fn open_extra_volume(
     durability: Durability,
 ) -> Result<(Volume, LastRun), StoreError> {
     let mount_point = mount_point(root.parent().unwrap_or(root))?;
-    let (store, existed) = (store_id(metadata_db)?, root.try_exists().at(root)?);
+    let store = store_id(metadata_db)?;
+    let existed = root.try_exists().at(root)?;
     let id = match read_owner(root)? {
         Some((owner, _)) if owner != store => return Err(StoreError::ForeignDisk(root.join(OWNER))),
         owner_ids => owner_ids.map(|(_, id)| id),
@@ -109,7 +110,8 @@ pub(crate) fn open_memory_volume(
     metadata_db: &MetadataDb,
     options: &MemoryOptions,
 ) -> Result<Option<Volume>, StoreError> {
-    let (root, is_on) = (&options.dir, options.capacity_bytes > 0);
+    let root = &options.dir;
+    let is_on = options.capacity_bytes > 0;
     let refuse = |path: &Path, reason: &str| Err(std::io::Error::other(reason)).at(path);
     if is_on {
         let parent = root.parent().unwrap_or(root);
@@ -125,7 +127,8 @@ pub(crate) fn open_memory_volume(
         return if is_on { refuse(root, "this belongs to another user: delete it") } else { Ok(None) };
     }
     let open = || Volume::open(MEMORY, root, Durability::Fsync).map(|(volume, _)| volume);
-    let (mut volume, store) = (open()?, store_id(metadata_db)?);
+    let mut volume = open()?;
+    let store = store_id(metadata_db)?;
     if !is_on {
         return fs::remove_dir_all(root).at(root).map(|()| None);
     }

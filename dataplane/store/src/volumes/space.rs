@@ -142,7 +142,8 @@ fn wait_for_release(
     free: &dyn Fn() -> Result<u64, StoreError>,
     commit: &dyn Fn(),
 ) -> Result<u64, StoreError> {
-    let (mut max_free, mut polls) = (0, 0);
+    let mut max_free = 0;
+    let mut polls = 0;
     loop {
         let now_free = free()?;
         let enough = now_free >= wanted.min(expected.free_bytes);
@@ -180,7 +181,8 @@ mod tests {
 
     #[test]
     fn waits_for_delayed_release_of_deleted_space() {
-        let (polls, committed) = (Cell::new(0), Cell::new(false));
+        let polls = Cell::new(0);
+        let committed = Cell::new(false);
         let poll_free_bytes = || {
             polls.set(polls.get() + 1);
             Ok(if committed.get() { 90 } else { 10 })

@@ -136,7 +136,8 @@ impl Volume {
     /// [`crate::change_lock`] removes the volume's files from the index later.
     pub fn fail(&self, reason: String) {
         if self.failure.set(reason).is_ok() {
-            let (dir, reason) = (self.dir.root().display(), self.failure());
+            let dir = self.dir.root().display();
+            let reason = self.failure();
             let kind = if self.is_memory() { "the memory tier" } else { "this disk" };
             tracing::error!(%dir, reason, "{kind} is out of use until the node restarts");
             self.close();

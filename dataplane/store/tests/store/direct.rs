@@ -12,7 +12,8 @@ use crate::fixtures::*;
 fn a_reader_switches_a_transfer_to_the_page_cache() {
     const PIECE: usize = PIECE_BYTES as usize;
     let content = vec![7; 256 * PIECE];
-    let (id, outboard) = (velo_object::BlobId::of(&content), outboard_of(&content).expect("several pieces"));
+    let id = velo_object::BlobId::of(&content);
+    let outboard = outboard_of(&content).expect("several pieces");
     for is_peer in [true, false] {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
         let is_ext4 = rustix::fs::statfs(dir.path()).expect("a disk").f_type as u32 == 0xEF53;

@@ -29,7 +29,8 @@ fn write(draft: &OpenDraft, content: &[u8], indexes: &[u64]) {
 #[test]
 fn pieces_in_any_order_become_the_blob_with_or_without_a_known_size() {
     for size_bytes in [Some(SIZE), None] {
-        let (dir, content) = (tempdir(), noise(SIZE as usize, 1));
+        let dir = tempdir();
+        let content = noise(SIZE as usize, 1);
         let store = open(&dir);
         let draft = open_draft(&store, size_bytes);
         write(&draft, &content, &[3, 0, 2]);
@@ -44,7 +45,8 @@ fn pieces_in_any_order_become_the_blob_with_or_without_a_known_size() {
 
 #[test]
 fn a_piece_cannot_get_a_second_value() {
-    let (dir, content) = (tempdir(), noise(SIZE as usize, 2));
+    let dir = tempdir();
+    let content = noise(SIZE as usize, 2);
     let store = open(&dir);
     let draft = open_draft(&store, Some(SIZE));
     write(&draft, &content, &[1]);
@@ -54,7 +56,8 @@ fn a_piece_cannot_get_a_second_value() {
 
 #[test]
 fn a_draft_in_the_store_resumes_after_a_restart() {
-    let (dir, content) = (tempdir(), noise(SIZE as usize, 3));
+    let dir = tempdir();
+    let content = noise(SIZE as usize, 3);
     write(&open_draft(&open(&dir), Some(SIZE)), &content, &[0, 3]);
     let store = open(&dir);
     let draft = open_draft(&store, Some(SIZE));
@@ -65,14 +68,17 @@ fn a_draft_in_the_store_resumes_after_a_restart() {
 
 #[test]
 fn a_sink_resumes_without_the_pieces_that_were_changed_meanwhile() {
-    let (dir, content, file) = (tempdir(), noise(SIZE as usize, 4), file_of(&[]));
+    let dir = tempdir();
+    let content = noise(SIZE as usize, 4);
+    let file = file_of(&[]);
     let store = open(&dir);
     let offer = || store.offer_sink(key(), file.try_clone().expect("a descriptor")).expect("no other offer");
     let offered = offer();
     write(&open_draft(&store, Some(SIZE)), &content, &[0, 1, 3]);
     drop(offered);
     file.write_all_at(&[!content[9]], 9).expect("writable");
-    let (_offered, draft) = (offer(), open_draft(&store, Some(SIZE)));
+    let _offered = offer();
+    let draft = open_draft(&store, Some(SIZE));
     assert_eq!(draft.staging().have().iter().collect::<Vec<_>>(), [1, 3]);
     write(&draft, &content, &[0, 2]);
     assert_eq!(draft.commit(SIZE).expect("complete").blob, BlobId::of(&content));

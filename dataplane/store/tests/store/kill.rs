@@ -29,7 +29,8 @@ fn victim() {
         let seed = round * 1000 + step;
         print_report(&format!("put {}", put_tree(&store, seed).blob.to_hex()));
         let content = noise((2 << 20) + 5, seed + 500);
-        let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
+        let id = BlobId::of(&content);
+        let outboard = outboard_of(&content);
         let staging = store
             .stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob)
             .expect("free space");
@@ -73,7 +74,8 @@ fn acknowledged_content_survives_kills() {
 
 #[test]
 fn acknowledged_content_survives_kills_with_a_memory_tier() {
-    let (dir, memory) = (tempdir(), tempfile::tempdir_in("/dev/shm").expect("a directory"));
+    let dir = tempdir();
+    let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");
     std::os::unix::fs::symlink(memory.path(), dir.path().join(MEMORY_LINK)).expect("a link");
     survives_kills(&dir);
 }
@@ -140,7 +142,8 @@ fn run_and_kill(
     let lines = BufReader::new(victim.stdout.take().expect("piped")).lines();
     let mut pieces: HashMap<BlobId, PieceSet> = HashMap::new();
     // Kill after line `last`, a little later in each round.
-    let (last, delay) = (3 + round * 3, Duration::from_micros(700 * round));
+    let last = 3 + round * 3;
+    let delay = Duration::from_micros(700 * round);
     let mut seen = 0;
     for line in lines {
         let line = line.expect("text");

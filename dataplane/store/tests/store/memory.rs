@@ -74,7 +74,8 @@ fn begin(store: &Store, content: &[u8]) -> Arc<Staging> {
 
 /// Receives a piece as a fabric does.
 fn land(staging: &Staging, content: &[u8], index: u64) {
-    let (mut place, outboard) = (staging.claim(index).unwrap(), staging.outboard().unwrap());
+    let mut place = staging.claim(index).unwrap();
+    let outboard = staging.outboard().unwrap();
     place.allocate().unwrap();
     let bytes = &content[place.range().start as usize..place.range().end as usize];
     place.as_mut().copy_from_slice(bytes);
@@ -88,8 +89,10 @@ fn is_served_from_memory(store: &Store, id: &BlobId) -> bool {
 
 #[test]
 fn a_blob_is_received_served_and_opened_without_a_copy() {
-    let (host, content) = (Host::new(), noise(5 * MIB + 7, 1));
-    let (store, id) = (host.open(16), BlobId::of(&content));
+    let host = Host::new();
+    let content = noise(5 * MIB + 7, 1);
+    let store = host.open(16);
+    let id = BlobId::of(&content);
     let staging = begin(&store, &content);
     land(&staging, &content, 5);
     land(&staging, &content, 0);
@@ -145,9 +148,11 @@ fn pinned_content_survives_a_reboot_and_stays_in_memory_until_then() {
 
 #[test]
 fn a_pinned_transfer_is_written_while_it_arrives() {
-    let (host, mut content) = (Host::new(), noise(6 * MIB, 1));
+    let host = Host::new();
+    let mut content = noise(6 * MIB, 1);
     content[2 * MIB..4 * MIB].fill(0);
-    let (store, id) = (host.open(16), BlobId::of(&content));
+    let store = host.open(16);
+    let id = BlobId::of(&content);
     let _threads = background(&store);
     store.pin(blob_root(id)).unwrap();
     let staging = begin(&store, &content);
@@ -162,12 +167,14 @@ fn a_pinned_transfer_is_written_while_it_arrives() {
 
 #[test]
 fn a_pin_fails_if_no_disk_can_take_its_content() {
-    let (host, content) = (Host::new(), noise(4 * MIB, 1));
+    let host = Host::new();
+    let content = noise(4 * MIB, 1);
     let store = Store::open(StoreOptions { capacity_bytes: Some(2 << 20), ..host.options(6) }).unwrap().0;
     let id = stage_all(&store, &content, StageKind::Blob);
     assert!(store.pin(blob_root(id)).unwrap_err().is_full() && store.pins().unwrap().is_empty());
     // It is cache that the disk refuses, so the next transfer may evict it.
-    let (_threads, next) = (background(&store), noise(4 * MIB, 2));
+    let _threads = background(&store);
+    let next = noise(4 * MIB, 2);
     let stage = || store.stage(BlobId::of(&next), 4 << 20, outboard_of(&next), None, StageKind::Blob);
     eventually("evicted", || {
         stage().is_ok_and(|staging| staging.claim(0).is_some() || staging.abandon().is_err())
@@ -255,7 +262,8 @@ fn a_restart_keeps_files_and_transfers_in_memory_but_distrusts_them() {
 
 #[test]
 fn memory_that_is_off_foreign_or_no_tmpfs_has_no_content() {
-    let (host, content) = (Host::new(), noise(3 * MIB, 1));
+    let host = Host::new();
+    let content = noise(3 * MIB, 1);
     let id = stage_all(&host.open(16), &content, StageKind::Blob);
     let other_disk = tempdir();
     let other = Store::open(StoreOptions { dir: other_disk.path().into(), ..host.options(16) }).unwrap().0;

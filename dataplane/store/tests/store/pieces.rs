@@ -32,7 +32,8 @@ fn staged_mib(store: &Store) -> u64 {
 
 #[test]
 fn a_partial_file_costs_its_pieces_also_after_a_restart() {
-    let (dir, content) = (tempdir(), noise(16 << 20, 1));
+    let dir = tempdir();
+    let content = noise(16 << 20, 1);
     let store = small_store(&dir, 8 * MIB);
     let id = read_pieces(&store, &content, 5..7).expect("two pieces fit").id();
     assert_eq!(staged_mib(&store), 2);
@@ -61,7 +62,8 @@ fn pieces_that_were_read_are_evicted_in_order_with_files() {
 
 #[test]
 fn an_interrupted_transfer_gives_up_its_reservation_before_its_pieces() {
-    let (dir, content) = (tempdir(), noise(4 << 20, 1));
+    let dir = tempdir();
+    let content = noise(4 << 20, 1);
     let store = small_store(&dir, 6 * MIB);
     read_pieces(&store, &content, 0..1).expect("free space").reserve_all().expect("free space");
     assert_eq!(staged_mib(&store), 4);
@@ -71,7 +73,8 @@ fn an_interrupted_transfer_gives_up_its_reservation_before_its_pieces() {
 
 #[test]
 fn a_blob_that_cannot_fit_takes_half_of_the_store() {
-    let (dir, content) = (tempdir(), noise(16 << 20, 1));
+    let dir = tempdir();
+    let content = noise(16 << 20, 1);
     let store = small_store(&dir, 8 * MIB);
     let cached = cache_blob(&store, &noise(3 << 20, 2));
     assert!(matches!(read_pieces(&store, &content, 0..16), Err(StoreError::Full { .. })));

@@ -197,7 +197,9 @@ fn a_size_that_nothing_proves_evicts_nothing() {
 fn removal_keeps_the_files_of_other_pins() {
     let dir = tempdir();
     let store = open(&dir);
-    let (shared, own_a, own_b) = (noise(300 << 10, 1), noise(300 << 10, 2), noise(300 << 10, 3));
+    let shared = noise(300 << 10, 1);
+    let own_a = noise(300 << 10, 2);
+    let own_b = noise(300 << 10, 3);
     let a = put_tree(&store, &[shared.clone(), own_a.clone(), b"only in a".to_vec(), b"in both".to_vec()]);
     let b = put_tree(&store, &[shared.clone(), own_b.clone(), b"in both".to_vec()]);
     let before = store.usage().expect("usage").used_bytes;
@@ -324,7 +326,8 @@ fn a_full_disk_fails_one_operation_and_no_more() {
 #[test]
 fn an_old_version_is_removed_from_a_disk_that_is_full_of_cache() {
     let job = |dir: &TempDir| {
-        let (store, files) = (open(dir), Vec::from_iter((0..41).map(|n| noise(100_000, n))));
+        let store = open(dir);
+        let files = Vec::from_iter((0..41).map(|n| noise(100_000, n)));
         let [old, _] = [0, 1].map(|first| put_tree(&store, &files[first..first + 40]));
         (100..130).for_each(|seed| _ = cache_blob(&store, &noise(1 << 20, seed)));
         assert!(store.has_thin_packs().expect("index"));
@@ -411,7 +414,8 @@ fn an_idle_transfer_is_cache_unless_a_job_holds_it() {
         staging.write(&piece(&content, outboard.as_ref(), 0)).map(|_| staging.id())
     };
     let store = small_store(&dir, 9 << 19);
-    let (first, mut hold) = (stage(&store, 1).expect("free space"), store.hold());
+    let first = stage(&store, 1).expect("free space");
+    let mut hold = store.hold();
     hold.add(first);
     assert!(matches!(stage(&store, 2), Err(StoreError::Full { .. })));
     assert_eq!(store.remove_cached(&[first]).expect("removes").blobs, 0);

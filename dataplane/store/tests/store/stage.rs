@@ -67,7 +67,8 @@ fn a_blob_stays_visible_during_its_commit() {
     let store = open(&dir);
     let contents: Vec<Vec<u8>> = (0..40).map(|n| noise((1 << 20) + 1 + n, n as u64)).collect();
     for content in &contents {
-        let (id, len) = (BlobId::of(content), content.len() as u64);
+        let id = BlobId::of(content);
+        let len = content.len() as u64;
         let outboard = outboard_of(content);
         let staging = store.stage(id, len, outboard.clone(), None, BLOB).expect("free space");
         for index in 0..2 {
@@ -104,7 +105,10 @@ fn many_threads_write_and_each_piece_counts_once() {
     let fresh = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for thread in 0..6u64 {
-            let (staging, outboard, content, fresh) = (&staging, &outboard, &content, &fresh);
+            let staging = &staging;
+            let outboard = &outboard;
+            let content = &content;
+            let fresh = &fresh;
             scope.spawn(move || {
                 for step in 0..24 {
                     let verified = piece(content, outboard.as_ref(), (step * 5 + thread * 7) % 24);
@@ -241,7 +245,8 @@ fn a_superseded_transfer_exposes_no_missing_pieces() {
     assert_eq!(read(&store, &id), content);
     // A committed file stays linked.
     let other = noise(3 << 20, 9);
-    let (id, outboard) = (BlobId::of(&other), outboard_of(&other));
+    let id = BlobId::of(&other);
+    let outboard = outboard_of(&other);
     let staging = store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("free space");
     (0..3).for_each(|index| _ = staging.write(&piece(&other, outboard.as_ref(), index)).expect("free space"));
     let opened = store.open_blob(&id, true).expect("its size is proven").file;
@@ -254,7 +259,8 @@ fn abandoning_a_transfer_does_not_affect_its_successor() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise((1 << 20) + 5, 3);
-    let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
+    let id = BlobId::of(&content);
+    let outboard = outboard_of(&content);
     let stage = || store.stage(id, content.len() as u64, outboard.clone(), None, BLOB);
     let ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -290,13 +296,15 @@ fn hashing_a_destination_holds_up_nobody_else() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(96 << 20, 7);
-    let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
+    let id = BlobId::of(&content);
+    let outboard = outboard_of(&content);
     let other = BlobId::of(b"something else");
     let mut responded = false;
     // Retry, because on a busy machine this thread may not run while the other hashes.
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(60) {
-        let (outboard, sink) = (outboard.clone(), file_of(&content));
+        let outboard = outboard.clone();
+        let sink = file_of(&content);
         std::thread::scope(|scope| {
             let hashing =
                 scope.spawn(|| store.stage(id, 96 << 20, outboard, Some(sink), BLOB).expect("free space"));
@@ -464,7 +472,8 @@ fn an_unused_transfer_does_not_block_a_sink() {
     let dir = tempdir();
     let store = open(&dir);
     let content = noise(3 << 20, 12);
-    let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
+    let id = BlobId::of(&content);
+    let outboard = outboard_of(&content);
     let size = content.len() as u64;
     let staging = store.stage(id, size, outboard.clone(), None, BLOB).expect("free space");
     staging.write(&piece(&content, outboard.as_ref(), 0)).expect("free space");

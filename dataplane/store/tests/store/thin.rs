@@ -57,8 +57,8 @@ fn assert_readable(store: &Store, root: ObjectId) {
     for packed in store.tree(&root.blob).expect("stored").packed() {
         let range = packed.offset_bytes..packed.offset_bytes + packed.entry.size_bytes;
         let expected = &bytes[range.start as usize..range.end as usize];
-        let (run, mut in_run) =
-            (store.open_run(&pack, range.start, false).expect("stored"), vec![0; expected.len()]);
+        let run = store.open_run(&pack, range.start, false).expect("stored");
+        let mut in_run = vec![0; expected.len()];
         run.file.read_exact_at(&mut in_run, run.offset_bytes).expect("exists");
         assert!(in_run == expected && read(store, &packed.entry.blob) == expected);
         assert!(served_bytes(&store.serve(&pack, BlobPart::Blob, range).expect("stored")) == expected);
@@ -93,8 +93,10 @@ fn a_version_costs_its_new_files_and_its_removal_frees_them() {
 
 #[test]
 fn an_ingested_pack_is_shared_when_it_is_indexed() {
-    let (dir, other_dir) = (tempdir(), tempdir());
-    let (store, other) = (open(&dir), open(&other_dir));
+    let dir = tempdir();
+    let other_dir = tempdir();
+    let store = open(&dir);
+    let other = open(&other_dir);
     put_tree(&store, &version(0));
     let pack = cache_blob(&store, &read(&other, &pack_of(&other, put_tree(&other, &version(1)))));
     assert!(store.index_pack(&pack).expect("a pack"));

@@ -233,7 +233,8 @@ fn puts_and_transfers_move_to_another_disk() {
     let Some(machine) = Machine::with(&[64, 48, 32]) else { return };
     let (store, _) = machine.open(&[0, 1, 2]);
     let content = noise(3 * MIB, 1);
-    let (id, outboard) = (BlobId::of(&content), outboard_of(&content));
+    let id = BlobId::of(&content);
+    let outboard = outboard_of(&content);
     let staging =
         store.stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob).expect("free space");
     (0..3)

@@ -119,10 +119,12 @@ fn fetch_pieces(pieces: u64) {
 #[test]
 fn only_fast_transfers_spread_over_blobs_of_one_priority() {
     let blobs_in_flight = |piece_us: u64, writers: usize, urgent_blobs: u64| {
-        let (mut planner, mut now) = (Planner::new(node(0), Limits { writers, ..Limits::default() }, 1), 1);
+        let mut planner = Planner::new(node(0), Limits { writers, ..Limits::default() }, 1);
+        let mut now = 1;
         planner.add_source(now, node(1), SourceInfo { distance: 1 });
         for number in 0..32 {
-            let (known, priority) = (Known::Outboard(10_000 * PIECE_BYTES), u8::from(number < urgent_blobs));
+            let known = Known::Outboard(10_000 * PIECE_BYTES);
+            let priority = u8::from(number < urgent_blobs);
             planner.add_blob(now, BlobSpec { blob: blob(number), known, have: None, priority });
             planner.handle_have(now, &node(1), &blob(number), full_map(10_000));
         }

@@ -120,7 +120,8 @@ impl Planner {
             holder.early_pieces.extend(pieces.iter().take(capacity));
             return;
         };
-        let (count, old_words) = (Pieces::new(size).count(), holder.heap_words());
+        let count = Pieces::new(size).count();
+        let old_words = holder.heap_words();
         if matches!(holder.map, HaveMap::Empty) {
             if source.map_words + 4 * count.div_ceil(64) as usize > self.limits.map_words_per_source {
                 return;
@@ -128,7 +129,8 @@ impl Planner {
             holder.map = HaveMap::Partial(Bits::new(count));
         }
         source.map_words = source.map_words.saturating_sub(old_words);
-        let (mut holes, mut useful) = (false, state.phase != Phase::Open);
+        let mut holes = false;
+        let mut useful = state.phase != Phase::Open;
         if let HaveMap::Partial(bits) = &mut holder.map {
             for &(index, hole) in pieces {
                 if !bits.insert(index) {

@@ -198,7 +198,8 @@ impl Planner {
     /// Pauses or bans a source that sent invalid data. Returns `None` for a repeat of the same fault.
     fn blame(&mut self, now: u64, slot: BlobSlot, node: NodeId, accusation: Accusation) -> Option<Blame> {
         let blob = self.blobs.get_mut(slot)?;
-        let (id, verified) = (blob.id, blob.verified.count());
+        let id = blob.id;
+        let verified = blob.verified.count();
         let (severity, reason) = match accusation {
             Accusation::Piece { index } => {
                 (blob.corruption.record(now, node, index, verified), DropReason::BadPiece)

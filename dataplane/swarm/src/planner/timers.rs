@@ -188,7 +188,8 @@ impl Planner {
         }
         // `recent_rate` sums all sources that delivered recently, `current_rate` only those that also have
         // outstanding reads.
-        let (mut recent_rate, mut current_rate) = (0, 0);
+        let mut recent_rate = 0;
+        let mut current_rate = 0;
         for source in self.sources.iter() {
             if now.saturating_sub(source.last_delivery_us) < timeout_us {
                 recent_rate += source.rate;

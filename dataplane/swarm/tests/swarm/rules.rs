@@ -279,7 +279,8 @@ fn fetch_slowly(known: Known, piece_seconds: &[u64]) -> usize {
     for number in 1..=piece_seconds.len() as u8 {
         planner.handle_have(0, &node(number), &id, all_of(3 * PIECE_BYTES));
     }
-    let (mut reads, mut cancelled) = (Vec::<(Tag, u64, u64)>::new(), 0);
+    let mut reads = Vec::<(Tag, u64, u64)>::new();
+    let mut cancelled = 0;
     for second in 0..1000 {
         let now = second * 1_000_000;
         for (tag, index, _) in reads.extract_if(.., |read| read.2 <= second) {
@@ -395,7 +396,8 @@ fn read_one(planner: &mut Planner, now: &mut u64) -> Option<u64> {
 #[test]
 fn a_peer_that_was_slow_once_is_asked_again() {
     let (mut planner, _) = three_peers([0..1000, 1000..2000, 2000..3000]);
-    let (mut now, mut arrivals_us) = (0, Vec::new());
+    let mut now = 0;
+    let mut arrivals_us = Vec::new();
     while now < 6 * SLOW_US {
         if read_one(&mut planner, &mut now).is_some() {
             arrivals_us.push(now);
@@ -411,7 +413,8 @@ fn a_peer_that_was_slow_once_is_asked_again() {
 #[test]
 fn a_slow_peer_gets_no_piece_for_which_a_reader_waits() {
     let (mut planner, id) = three_peers([0..2999, 0..2999, 0..2999]);
-    let (mut now, mut retried) = (0, 0);
+    let mut now = 0;
+    let mut retried = 0;
     // This measures each peer.
     for _ in 0..3 {
         read_one(&mut planner, &mut now);
@@ -508,8 +511,10 @@ fn a_puller_that_has_no_more_than_this_node_is_no_source() {
 fn a_non_gateway_avoids_the_seed_while_pullers_deliver() {
     const PIECES: u64 = 1000;
     const STEP_US: u64 = 50_000;
-    let (mut planner, size) = (planner(), PIECES * PIECE_BYTES);
-    let (holder, peer) = (node(1), node(2));
+    let mut planner = planner();
+    let size = PIECES * PIECE_BYTES;
+    let holder = node(1);
+    let peer = node(2);
     let id = want(&mut planner, "a", Known::Outboard(size), 0);
     let candidates: Vec<Candidate> =
         (1..=255).map(|number| Candidate { node: node(number), distance: 1, full: number == 1 }).collect();

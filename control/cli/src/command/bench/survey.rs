@@ -59,7 +59,8 @@ pub(super) fn run(
     if rows.iter().all(|row| row.bytes_per_s.is_none()) {
         return Err(Failure::unreachable(rows.pop().and_then(|row| row.error).unwrap_or_default()));
     }
-    let (Status { workers, notes, .. }, peer) = (node.velod()?.status()?, test.peer());
+    let Status { workers, notes, .. } = node.velod()?.status()?;
+    let peer = test.peer();
     let host = describe_host();
     let result = json!({
         "ok": true, "failed": rows.iter().filter(|row| row.error.is_some()).count(), "peer": peer.name, "peer_version": peer.version, "host": host, "rows": rows, "workers": workers, "notes": notes,

@@ -70,9 +70,11 @@ pub fn set(
 /// Prints a policy that has just been set.
 pub fn report(node: &Node, view: &RolloutView) -> anyhow::Result<()> {
     node.output.result(&json!({ "ok": true, "rollout": view }), || {
-        let (name, targets) = (&view.name, view.targets.clone().unwrap_or_default());
+        let name = &view.name;
+        let targets = view.targets.clone().unwrap_or_default();
         let count = if targets.copies > 0 { target_count(view).min(targets.copies.into()) } else { target_count(view) };
-        let (nodes, what) = (output::count(count, "node"), name.strip_suffix('*').map(|prefix| format!("each name that begins with `{prefix}`")));
+        let nodes = output::count(count, "node");
+        let what = name.strip_suffix('*').map(|prefix| format!("each name that begins with `{prefix}`"));
         let ack = targets.ack.map(|ack| format!(" A write succeeds when {ack} nodes have it.")).unwrap_or_default();
         let argument = if is_prefix(name) { format!("'{name}'") } else { name.clone() };
         format!("The policy keeps the current version of {} on {nodes}.{ack}\n`velo replicate status {argument}` shows their versions.", what.as_ref().unwrap_or(name))

@@ -20,7 +20,8 @@ pub fn resolve_or_import(node: &Node, content: &str) -> anyhow::Result<ObjectId>
     if !is_image(content) {
         return node.resolve(content);
     }
-    let (url, mut progress) = (ImageUrl::prefer_layout(content), Progress::begin(&node.output, "finding", 0));
+    let url = ImageUrl::prefer_layout(content);
+    let mut progress = Progress::begin(&node.output, "finding", 0);
     let id = import(node, &url, &PathFilter::default(), &Interrupt::catch()?, &mut progress)?.id;
     if node.remote.is_none() {
         record_url(&mut node.velod()?, id, &url)?;
@@ -34,9 +35,11 @@ pub fn resolve_replicated(node: &Node, control: &Control, content: &str) -> anyh
         return node.resolve(content);
     }
     let policies = control.send(routes::ListReplication::request(&IdQuery::default()))?;
-    let (wanted, mut urls) = (ImageUrl::prefer_layout(content), list_urls(&mut node.velod()?)?);
+    let wanted = ImageUrl::prefer_layout(content);
+    let mut urls = list_urls(&mut node.velod()?)?;
     urls.retain(|id, url| *url == wanted && policies.iter().any(|policy| policy.id == id.to_string()));
-    let (content, advice) = (velo_api::redact_url(content), "use an id from `velo replicate status`");
+    let content = velo_api::redact_url(content);
+    let advice = "use an id from `velo replicate status`";
     match urls.into_keys().collect::<Vec<_>>()[..] {
         [id] => Ok(id),
         [] => Err(Failure::not_found(format!("this node knows no policy for {content}: {advice}"))),

@@ -34,7 +34,8 @@ impl Wait<'_> {
 
     /// Waits for the copies of an id that this caller has asked for. Another may have asked for more.
     pub fn for_id(self, id: &str, own: &ReplicationPut) -> anyhow::Result<()> {
-        let (control, mut total_bytes) = (self.control, 0);
+        let control = self.control;
+        let mut total_bytes = 0;
         self.until_met(|| {
             let views = control.send(routes::ListReplication::request(&IdQuery::only(id)))?;
             let mut unmet = views.into_iter().filter(|view| {
@@ -50,7 +51,8 @@ impl Wait<'_> {
 
     /// Waits until the targets of a followed name have its present version, or a later one.
     pub fn for_name(self, name: &str) -> anyhow::Result<()> {
-        let (control, mut wanted) = (self.control, None);
+        let control = self.control;
+        let mut wanted = None;
         self.until_met(|| {
             let view = control.send(routes::GetRollout::request(name))?;
             wanted = wanted.or(view.version);
@@ -76,7 +78,8 @@ impl Wait<'_> {
 
     fn until_met(self, mut check: impl FnMut() -> anyhow::Result<Option<Missing>>) -> anyhow::Result<()> {
         self.progress.phase("copying");
-        let (mut last, mut changed) = (None, std::time::Instant::now());
+        let mut last = None;
+        let mut changed = std::time::Instant::now();
         while let Some(Missing { total_bytes, left_bytes, copies, reasons }) = check()? {
             self.progress.total(total_bytes);
             let message =

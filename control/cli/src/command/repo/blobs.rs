@@ -19,7 +19,9 @@ const MAX_UNPINNED_UPDATES: usize = 256;
 /// Removes the blobs of the log that ends with `head` from `blobs`. An entry that is missing or damaged ends
 /// the search.
 pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobId) -> anyhow::Result<()> {
-    let (mut next, mut last_snapshot, mut unpinned) = (Some(head), None, 0);
+    let mut next = Some(head);
+    let mut last_snapshot = None;
+    let mut unpinned = 0;
     while let Some(id) = next.filter(|_| !blobs.is_empty() && unpinned < MAX_UNPINNED_UPDATES) {
         let Some(update) = read_entry::<Update>(velod, id) else { break };
         next = update.predecessors.first().copied();

@@ -98,7 +98,8 @@ pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) ->
 pub fn receive(mut nodes: Nodes, repository: &Path, hooks: &Path) -> anyhow::Result<()> {
     let observer: Option<&mut dyn TransactionObserver> =
         if nodes.watchers.is_empty() { None } else { Some(&mut nodes) };
-    let (mut input, mut output) = (std::io::stdin().lock(), std::io::stdout().lock());
+    let mut input = std::io::stdin().lock();
+    let mut output = std::io::stdout().lock();
     velo_git::receive(repository, hooks, observer, &mut input, &mut output).context("the push failed")
 }
 

@@ -70,12 +70,13 @@ fn upload(control: &Control, name: &RepositoryName, oid: LfsOid, path: &str) -> 
     let view = control.send(routes::GetRepository::request(name))?;
     if let Some(forge) = view.follows {
         // The longest `insteadOf` wins, so this one cancels a rule that leads back to Velo.
-        let (rule, lfs_url) = (format!("url.{forge}.insteadOf={forge}"), format!("lfs.url={forge}/info/lfs"));
+        let rule = format!("url.{forge}.insteadOf={forge}");
+        let lfs_url = format!("lfs.url={forge}/info/lfs");
         return git(&["-c", &rule, "-c", &lfs_url, "lfs", "push", "--object-id", &forge, &oid.to_string()])
             .map(drop);
     }
-    let (git, file) =
-        (Git::new(view.path.context("this node has no copy of the repository")?), File::open(path)?);
+    let git = Git::new(view.path.context("this node has no copy of the repository")?);
+    let file = File::open(path)?;
     LfsStore::new(&git).insert(oid, &file, 0, file.metadata()?.len())?;
 
     control.send_long(routes::RunRepositoryAction::request(

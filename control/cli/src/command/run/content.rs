@@ -107,7 +107,8 @@ impl<'a> Content<'a> {
 
     /// Like [`Self::unpack`], but mounts a tree that the pool lacks, if this user can use FUSE.
     pub(super) fn mount(&mut self, what: &str) -> Result<PathBuf> {
-        let (id, node) = (self.resolve(what)?, self.node);
+        let id = self.resolve(what)?;
+        let node = self.node;
         if id.kind == ObjectKind::Blob || self.pool.find(id, false).is_some() {
             return self.unpack_id(id);
         }
@@ -117,7 +118,9 @@ impl<'a> Content<'a> {
             timeout: job::SOURCE_TIMEOUT,
         };
         get::fetch(node, &[id], true, limits, &mut Progress::begin(&node.output, "finding", 0))?;
-        let (mut velod, socket, store) = (node.velod()?, node.paths().socket(), node.paths().store_dir());
+        let mut velod = node.velod()?;
+        let socket = node.paths().socket();
+        let store = node.paths().store_dir();
         let options = velo_mount::Options {
             source: id.to_string(),
             fetching: FetchOptions { lazy: false, profile: true, timeout: READ_TIMEOUT },
@@ -128,9 +131,10 @@ impl<'a> Content<'a> {
             group: None,
             readers: readers::load(&mut velod, id)?,
         };
-        let (subject, dir) =
-            (Subject::Tree(id, get::table(&mut velod, id)?), TempDir::with_prefix("velo-run-")?);
-        let (path, control) = (dir.path().join(MOUNT_DIR), Arc::new(ControlClient::new(node, id)));
+        let subject = Subject::Tree(id, get::table(&mut velod, id)?);
+        let dir = TempDir::with_prefix("velo-run-")?;
+        let path = dir.path().join(MOUNT_DIR);
+        let control = Arc::new(ControlClient::new(node, id));
         std::fs::create_dir(&path)?;
         match velo_mount::mount(&path, subject, (&socket, &store), control, &options) {
             Ok(mut mounted) => {
@@ -148,7 +152,8 @@ impl<'a> Content<'a> {
 
 /// Stores and pins the writes of a tenant, and points a name at them.
 pub(super) fn save(node: &Node, pool: &Pool, writes: &Writes, name: &RefName) -> Result<()> {
-    let (dir, mut progress) = (pool.scratch()?, Progress::begin(&node.output, "saving", 0));
+    let dir = pool.scratch()?;
+    let mut progress = Progress::begin(&node.output, "saving", 0);
     writes.save(dir.path())?;
     let summary = put::put(
         &mut node.velod_as(velo_socket::Owner::Version(name.to_string()))?,

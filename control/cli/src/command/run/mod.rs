@@ -127,7 +127,8 @@ fn cpus(text: &str) -> Result<f64, &'static str> {
 
 impl Run {
     pub fn run(self, node: &Node) -> Result<()> {
-        let (save, pool) = (self.save.clone(), self.pool.clone());
+        let save = self.save.clone();
+        let pool = self.pool.clone();
         // The writes would be lost if the node were found missing only at the end.
         save.as_ref().map(|_| node.velod()).transpose()?;
         let mut content = Content::new(node, pool.open()?, self.checksum);
@@ -235,7 +236,8 @@ fn add_environment(
         node.output.warn(format!("the project has {file}, but not its packages: run `velo env sync`"));
     }
     if let Some(project) = outer_project {
-        let (project, dir) = (project.display(), dir.display());
+        let project = project.display();
+        let dir = dir.display();
         node.output.warn(format!(
             "the tenant gets only {dir}, without the packages of the project above it: for those, pass `--env {project} --workdir {dir}`"
         ));

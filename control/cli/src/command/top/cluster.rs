@@ -84,7 +84,8 @@ fn format_rollout(rollout: &RolloutProgress, columns: usize, paint: Paint) -> St
     }
     text.extend(rollout.summary.iter().map(|summary| format!("  {summary}\n")));
     let rows = rollout.slowest.iter().map(|node| {
-        let (name, done) = (format!("  {}", node.name), format!("{} %", node.done_permille / 10));
+        let name = format!("  {}", node.name);
+        let done = format!("{} %", node.done_permille / 10);
         vec![name, node.zone.clone(), done, format_rate(node.bytes_per_s), node.reason.clone()]
     });
     wrap(&text, columns) + &lay_out(&[""; 5], &[2, 3], &rows.collect::<Vec<_>>(), Some(columns))
@@ -100,7 +101,8 @@ fn format_lags(overview: &Overview, columns: usize) -> String {
         let time = output::duration(lag.behind_ms / 1000);
         vec![lag.name.clone(), lag.behind_updates.to_string(), time, format_nodes(&lag.nodes)]
     });
-    let (policies, repositories): (Vec<_>, Vec<_>) = (policies.collect(), repositories.collect());
+    let policies: Vec<_> = policies.collect();
+    let repositories: Vec<_> = repositories.collect();
     table(&["policy behind", "copies", "moving", "reason"], &[1, 2], &policies, MAX_ENTRIES, columns)
         + &table(&["repository behind", "updates", "for", "on"], &[1, 2], &repositories, MAX_ENTRIES, columns)
 }
@@ -128,7 +130,8 @@ fn format_members(overview: &Overview, columns: usize) -> String {
         } else {
             "-".to_owned()
         };
-        let (received, sent) = (format_rate(node.received), format_rate(node.sent));
+        let received = format_rate(node.received);
+        let sent = format_rate(node.sent);
         vec![node.name.clone(), node.zone.clone(), node.state.to_string(), received, sent, free]
     });
     let headings = ["node", "zone", "state", "received", "sent", "free"];

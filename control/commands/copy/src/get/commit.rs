@@ -25,7 +25,8 @@ pub fn check_out(
     let (name, revision) = commit.split_once('@').unwrap_or((commit, "HEAD"));
     let name = RepositoryName::from_url_path(name).map_err(|error| Failure::usage(error.to_string()))?;
     let action = RepositoryAction::Checkout { revision: revision.to_owned(), filter: filter.clone() };
-    let (control, (sender, receiver)) = (node.control()?, mpsc::channel());
+    let control = node.control()?;
+    let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         drop(sender.send(control.send_long(routes::RunRepositoryAction::request(name, &action))))
     });

@@ -151,7 +151,8 @@ fn compare_small(
     std::thread::scope(|scope| {
         for _ in 0..threads() {
             scope.spawn(|| {
-                let (mut differing, mut large) = (Vec::new(), Vec::new());
+                let mut differing = Vec::new();
+                let mut large = Vec::new();
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);
                     if index >= tree.len() {

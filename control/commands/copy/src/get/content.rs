@@ -202,7 +202,9 @@ impl<'a, 'b> Contents<'a, 'b> {
             },
         };
         if content.size_bytes != entry.size_bytes {
-            let (blob, actual, expected) = (entry.blob, content.size_bytes, entry.size_bytes);
+            let blob = entry.blob;
+            let actual = content.size_bytes;
+            let expected = entry.size_bytes;
             return Err(Failure::integrity(format!(
                 "{blob} has {actual} bytes where the tree says {expected}"
             )));

@@ -94,7 +94,8 @@ fn hash_and_write(
             // A hole may be a lost extent, so it is hashed too.
             return anyhow::Ok((index, hole_chaining_value(index, pieces.len(index))));
         }
-        let (range, mut hasher) = (pieces.range(index), PieceHasher::new(pieces, index));
+        let range = pieces.range(index);
+        let mut hasher = PieceHasher::new(pieces, index);
         for offset in range.clone().step_by(PART_BYTES) {
             let part = &mut buffer[..PART_BYTES.min((range.end - offset) as usize)];
             read_at(from, blob, part, offset)?;
@@ -131,7 +132,8 @@ mod tests {
     use super::*;
 
     fn copied(from: &Content, blob: BlobId) -> anyhow::Result<Content> {
-        let (to, mut reported_bytes) = (tempfile::tempfile()?, 0);
+        let to = tempfile::tempfile()?;
+        let mut reported_bytes = 0;
         copy(from, blob, &to, &Interrupt::never(), &mut |bytes| reported_bytes += bytes)?;
         assert_eq!(reported_bytes, from.size_bytes);
         Ok(Content::of(to)?)
@@ -160,7 +162,8 @@ mod tests {
         file.write_all_at(&[7; 2 << 20], 0).unwrap();
         let version = velo_files::Version::open_and_hash(file.try_clone().unwrap(), 1, &|_| true).unwrap();
         velo_files::extents::punch(&file, 1 << 20, 1 << 20).unwrap();
-        let (content, blob) = (Content::of(file.try_clone().unwrap()).unwrap(), version.sized_blob());
+        let content = Content::of(file.try_clone().unwrap()).unwrap();
+        let blob = version.sized_blob();
         assert!(copied(&content, blob.blob).unwrap_err().is::<Damaged>());
         let stored = velo_files::Version::open_stored(file, 0, blob, version.outboard().cloned()).unwrap();
         assert!(!stored.matches_file(&content.file, 1, &|_| true).unwrap());
@@ -169,9 +172,11 @@ mod tests {
     #[test]
     fn a_flipped_bit_a_truncation_and_a_new_hole_are_damage() {
         for size in [10, 300_000, 1 << 20, (3 << 20) + 1] {
-            let (file, bytes) = (tempfile::tempfile().unwrap(), vec![7; size as usize]);
+            let file = tempfile::tempfile().unwrap();
+            let bytes = vec![7; size as usize];
             file.write_all_at(&bytes, 0).unwrap();
-            let (from, blob) = (Content::of(file).unwrap(), BlobId::of(&bytes));
+            let from = Content::of(file).unwrap();
+            let blob = BlobId::of(&bytes);
             copied(&from, blob).unwrap();
             from.file.write_all_at(&[6], size - 1).unwrap();
             for length in [size, size - 1, 0, size] {

@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn a_link_in_the_way_is_replaced_and_never_followed() {
-        let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         std::fs::write(outside.path().join("precious"), b"kept").unwrap();
         symlink(outside.path(), dir.path().join("a")).unwrap();
         std::fs::write(dir.path().join("f"), b"").unwrap();
@@ -322,7 +323,8 @@ mod tests {
     fn a_file_replaces_only_an_empty_directory() {
         let dir = tempfile::tempdir().unwrap();
         let destination = Destination::open(dir.path()).unwrap();
-        let (temporary, name) = (OsStr::new("t"), OsStr::new("n"));
+        let temporary = OsStr::new("t");
+        let name = OsStr::new("n");
         std::fs::write(dir.path().join("t"), b"new").unwrap();
         std::fs::create_dir_all(dir.path().join("n/in")).unwrap();
         assert_eq!(rename_over(destination.fd(), temporary, name), Err(Errno::NOTEMPTY));

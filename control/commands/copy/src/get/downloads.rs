@@ -186,8 +186,8 @@ impl Downloads {
         files.sort_by_key(|(planned, _)| std::cmp::Reverse(planned.size_bytes));
         let mut opened = Vec::new();
         for (planned, path) in files.into_iter().take(max_files as usize) {
-            let (key, Slot { dir, name, .. }) =
-                (parse_id(&planned.draft)?, Slot::of(destination, &path, true)?);
+            let key = parse_id(&planned.draft)?;
+            let Slot { dir, name, .. } = Slot::of(destination, &path, true)?;
             let existing = rustix::fs::statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW).ok();
             // The update decides whether a directory may be replaced.
             if existing.is_some_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory) {

@@ -149,7 +149,8 @@ pub fn fetch_available(
 /// Waits for a job.
 pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Outcome> {
     let mut waiting = None;
-    let (mut last_query, mut transferred) = (Instant::now(), TransferCounter::default());
+    let mut last_query = Instant::now();
+    let mut transferred = TransferCounter::default();
     let result = job::follow(node, job, limits, |status| {
         waiting = (status.state == JobState::Waiting).then(|| status.clone());
         transferred.update(status);

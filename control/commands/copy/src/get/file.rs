@@ -152,7 +152,8 @@ impl Get<'_> {
                 outboard => Ok((content, outboard?)),
             }
         })?;
-        let (size, mut current) = (content.size_bytes, Some(content));
+        let size = content.size_bytes;
+        let mut current = Some(content);
         self.progress.phase("writing");
         self.progress.total(size);
         special::write_into(dest, size, self.limits.interrupt, |index, piece| {

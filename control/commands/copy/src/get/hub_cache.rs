@@ -75,7 +75,8 @@ impl Summary {
     /// Formats the result for a terminal.
     pub fn text(&self) -> String {
         let files = output::count(self.entries, "file");
-        let (bytes, seconds) = (output::bytes(self.bytes), output::seconds(self.seconds));
+        let bytes = output::bytes(self.bytes);
+        let seconds = output::seconds(self.seconds);
         let mut text = format!("{}: {files}, {bytes} in {seconds}", self.path);
         if self.unchanged_entries > 0 {
             text.push_str(&format!("; {} there already", self.unchanged_entries));
@@ -219,7 +220,8 @@ pub fn place(
         unchanged_entries: 0,
         seconds: 0.0,
     };
-    let (blobs, links) = (Destination::open(&root.join("blobs"))?, Destination::open(&path)?);
+    let blobs = Destination::open(&root.join("blobs"))?;
+    let links = Destination::open(&path)?;
     sweep(blobs.fd(), |_| true)?;
     let mut repository =
         Repository { node, limits, blobs, snapshot: links, summary, pending_moves: Vec::new() };
@@ -274,7 +276,8 @@ impl Repository<'_> {
         let Some((cached_file, _)) = open_regular_file(self.blobs.fd(), file.tag.as_bytes()) else {
             return Ok(false);
         };
-        let (cached_file, interrupt) = (File::from(cached_file), self.limits.interrupt);
+        let cached_file = File::from(cached_file);
+        let interrupt = self.limits.interrupt;
         if !compare::is_unchanged(velod, &cached_file, blob, Readers::Everybody, interrupt, progress)? {
             return Ok(false);
         }
@@ -287,10 +290,12 @@ impl Repository<'_> {
 
     /// Moves the listed blobs from the store into the cache, where the node keeps them in place.
     fn write_moved(&mut self, progress: &mut Progress) -> anyhow::Result<()> {
-        let (dir, mut velod) = (self.blobs.directory(b"")?, self.node.velod()?);
+        let dir = self.blobs.directory(b"")?;
+        let mut velod = self.node.velod()?;
         for batch in std::mem::take(&mut self.pending_moves).chunks(MAX_SINKS) {
             let open = |(blob, tag): &(BlobId, String)| {
-                let (dir, name) = (Arc::clone(&dir), OsStr::new(tag));
+                let dir = Arc::clone(&dir);
+                let name = OsStr::new(tag);
                 Sink::open(Readers::Everybody, dir, name, EntryKind::File, *blob, None, 0)
             };
             let sinks = batch.iter().map(open).collect::<anyhow::Result<Vec<Sink>>>()?;
@@ -404,7 +409,8 @@ impl Repository<'_> {
             return Ok(());
         }
         let display_name = self.snapshot.display_path(path.as_bytes());
-        let (dir, name) = (self.snapshot.directory(parent)?, OsStr::from_bytes(name));
+        let dir = self.snapshot.directory(parent)?;
+        let name = OsStr::from_bytes(name);
         let temporary = private_name(&BlobId::of(target.as_bytes()), name);
         recreate(dir.as_fd(), &temporary, || rustix::fs::symlinkat(target.as_str(), &dir, &temporary))
             .and_then(|()| rename_over(dir.as_fd(), &temporary, name))
@@ -417,7 +423,8 @@ fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<
     let mut references = Destination::open(&root.join("refs"))?;
     let display_name = references.display_path(revision.as_bytes());
     let (parent, name) = beneath::split(revision.as_bytes());
-    let (dir, name) = (references.directory(parent)?, OsStr::from_bytes(name));
+    let dir = references.directory(parent)?;
+    let name = OsStr::from_bytes(name);
     let temporary = private_name(&BlobId::of(commit.as_bytes()), name);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mode = Mode::from_raw_mode(0o644);

@@ -92,7 +92,8 @@ pub fn register_entries<'a>(
 ) -> anyhow::Result<()> {
     /// The store's limit for one blob. Further files would be hashed in vain by every update.
     const MAX_LOCATIONS: usize = 256;
-    let (mut selected, mut counts) = (Vec::new(), HashMap::new());
+    let mut selected = Vec::new();
+    let mut counts = HashMap::new();
     for entry in entries {
         if scope.selects(velod, entry.blob, entry.size_bytes)?
             && *counts.entry(entry.blob).and_modify(|count| *count += 1).or_insert(1) < MAX_LOCATIONS

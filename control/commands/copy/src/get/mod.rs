@@ -291,7 +291,8 @@ fn release(velod: &mut Client, blobs: &[BlobId]) {
 
 /// The first paths of a list, for a message. `--long` shows all.
 pub fn list_paths(paths: impl ExactSizeIterator<Item = String>) -> String {
-    let (count, limit) = (paths.len(), if output::is_long() { usize::MAX } else { 10 });
+    let count = paths.len();
+    let limit = if output::is_long() { usize::MAX } else { 10 };
     let text = paths.take(limit).collect::<Vec<_>>().join(", ");
     if count > limit { format!("{text} and {} more, which --long lists", count - limit) } else { text }
 }

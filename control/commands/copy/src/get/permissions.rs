@@ -70,7 +70,8 @@ fn copy_ownership(file: BorrowedFd<'_>, new_stat: &Stat, other: &Stat) -> bool {
     if (new_stat.st_uid, new_stat.st_gid) == (other.st_uid, other.st_gid) {
         return true;
     }
-    let (owner, group) = (Uid::from_raw(other.st_uid), Gid::from_raw(other.st_gid));
+    let owner = Uid::from_raw(other.st_uid);
+    let group = Gid::from_raw(other.st_gid);
     // An unprivileged user can only change the group.
     rustix::fs::fchown(file, Some(owner), Some(group)).is_ok()
         || new_stat.st_gid == other.st_gid

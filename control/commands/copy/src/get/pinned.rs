@@ -28,7 +28,8 @@ pub struct PinnedBlobs {
 
 impl PinnedBlobs {
     pub fn load(node: &Node, velod: &mut Client) -> anyhow::Result<Self> {
-        let (mut pinned, mut blobs) = (Self::default(), Vec::new());
+        let mut pinned = Self::default();
+        let mut blobs = Vec::new();
         // A version with a complete chain of deltas needs no copy of its own.
         let mut chained = HashMap::new();
         for chain in chains::load_all(velod)? {

@@ -65,7 +65,8 @@ impl Placement {
     /// Writes and renames the entry. `step` receives the progress in bytes.
     pub fn run(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
         let temporary = private_name(&self.blob, &self.name);
-        let (mut reported, mut attempts) = (0, MAX_ATTEMPTS);
+        let mut reported = 0;
+        let mut attempts = MAX_ATTEMPTS;
         loop {
             attempts -= 1;
             let mut done = 0;

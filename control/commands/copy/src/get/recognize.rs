@@ -92,7 +92,8 @@ pub fn identify(
 
 fn by_digest(mut file: &File, digest: &str, size_bytes: u64, step: &dyn Fn(u64) -> bool) -> Option<BlobId> {
     let (algorithm, expected) = digest.split_once(':')?;
-    let (mut hasher, mut id) = (Hasher::new(algorithm, size_bytes)?, blake3::Hasher::new());
+    let mut hasher = Hasher::new(algorithm, size_bytes)?;
+    let mut id = blake3::Hasher::new();
     let mut buffer = vec![0; PIECE_BYTES as usize];
     while let count @ 1.. = file.read(&mut buffer).ok()? {
         hasher.update(&buffer[..count]);

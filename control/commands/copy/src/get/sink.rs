@@ -175,7 +175,8 @@ impl<'a> Job<'a> {
             }
         }
         let (roots, sizes) = self.roots.iter().copied().unzip();
-        let (tables_only, priority) = (self.tables_only, limits.priority);
+        let tables_only = self.tables_only;
+        let priority = limits.priority;
         let sinks = self.sinks.iter().map(|sink| (sink.blob, sink.file().as_fd())).collect();
         let pull = Pull { roots, tables_only, sources: Vec::new(), priority, sinks, sizes };
         if !self.is_local {

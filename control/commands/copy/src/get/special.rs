@@ -50,14 +50,16 @@ pub fn write_into(
         let capacity = to.seek(SeekFrom::End(0)).with_context(context)?;
         to.rewind().with_context(context)?;
         if capacity < size_bytes {
-            let (size, capacity) = (output::bytes(size_bytes), output::bytes(capacity));
+            let size = output::bytes(size_bytes);
+            let capacity = output::bytes(capacity);
             return Err(Failure::usage(format!(
                 "{} has {capacity}, and the content has {size}",
                 dest.display()
             )));
         }
     }
-    let (pieces, mut buffer) = (Pieces::new(size_bytes), Vec::new());
+    let pieces = Pieces::new(size_bytes);
+    let mut buffer = Vec::new();
     for index in 0..pieces.count() {
         buffer.resize(pieces.len(index) as usize, 0);
         read(index, &mut buffer)?;

@@ -185,7 +185,8 @@ impl Scanner<'_> {
                 .and_then(|dir| rustix::fs::fstat(dir.as_fd()))
                 .with_context(|| format!("cannot read {}", self.destination.display_path(path)))
         };
-        let (dir_stat, parent) = (stat(path)?, stat(beneath::split(path).0)?);
+        let dir_stat = stat(path)?;
+        let parent = stat(beneath::split(path).0)?;
         if dir_stat.st_dev != parent.st_dev || self.node_dirs.contains(&(dir_stat.st_dev, dir_stat.st_ino)) {
             return Ok(false);
         }

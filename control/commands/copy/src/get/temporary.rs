@@ -96,7 +96,8 @@ impl RunLock {
 
     /// Creates the file in `dir`.
     pub fn acquire(dir: BorrowedFd<'_>) -> std::io::Result<Self> {
-        let (dir, name) = (dir.try_clone_to_owned()?, Self::name(current_run_id()));
+        let dir = dir.try_clone_to_owned()?;
+        let name = Self::name(current_run_id());
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         loop {
             let file = rustix::fs::openat(&dir, &name, flags, Mode::from_raw_mode(0o644))?;
@@ -112,7 +113,8 @@ impl RunLock {
     /// Whether a run holds its lock in `dir` or above.
     fn is_held(dir: BorrowedFd<'_>, run: &str) -> bool {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let (mut ancestor, mut previous) = (std::path::PathBuf::from("."), None);
+        let mut ancestor = std::path::PathBuf::from(".");
+        let mut previous = None;
         while let Ok(stat) = rustix::fs::statat(dir, &ancestor, AtFlags::empty())
             && previous.replace(stat).is_none_or(|below| !same_file(&below, &stat))
         {
@@ -224,7 +226,9 @@ pub struct Leftover<'a> {
 impl<'a> Leftover<'a> {
     fn parse(file_name: &'a str) -> Option<Self> {
         let mut parts = file_name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split('-');
-        let (content, name, run) = (parts.next()?, parts.next()?, parts.next());
+        let content = parts.next()?;
+        let name = parts.next()?;
+        let run = parts.next();
         let has_valid_shape =
             content.len() == CONTENT_DIGITS && name.len() == NAME_DIGITS && parts.next().is_none();
         let is_hex = [content, name, run.unwrap_or("")].concat().bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -298,7 +302,9 @@ mod tests {
     #[test]
     fn concurrent_runs_use_separate_files_and_a_later_run_resumes() {
         let path = tempfile::tempdir().expect("a directory");
-        let (dir, blob, name) = (open(path.path()), BlobId::of(b"x"), OsStr::new("file"));
+        let dir = open(path.path());
+        let blob = BlobId::of(b"x");
+        let name = OsStr::new("file");
         let mode = Mode::from_raw_mode(0o600);
         let mut first = receive(dir.as_fd(), &blob, name, mode).expect("a file");
         first.file.write_all(b"half").expect("written");

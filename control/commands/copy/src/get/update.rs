@@ -108,7 +108,9 @@ impl<'a, 'g> Update<'a, 'g> {
             fetch::blobs_built_from_deltas(self.get.node, id, velo_api::PlanDetail::Size)
         };
         self.traffic.jobs += builds.len() as u64;
-        let (mut direct_blobs, mut direct, mut copied) = (HashSet::new(), Vec::new(), Vec::new());
+        let mut direct_blobs = HashSet::new();
+        let mut direct = Vec::new();
+        let mut copied = Vec::new();
         for &index in indexes {
             let entry = selection.entry(index);
             let is_direct = keep.is_large(&entry)
@@ -158,7 +160,8 @@ impl<'a, 'g> Update<'a, 'g> {
         duplicates: &HashSet<BlobId>,
     ) -> anyhow::Result<()> {
         let Plan { id, selection, request, keep, .. } = self.plan;
-        let (node, limits) = (self.get.node, self.get.limits);
+        let node = self.get.node;
+        let limits = self.get.limits;
         let mut sinks = Vec::with_capacity(indexes.len());
         for &index in indexes {
             let Entry { path, readers, kind, blob, size_bytes, mtime_ns } = selection.entry(index);

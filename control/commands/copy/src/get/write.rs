@@ -75,7 +75,8 @@ impl Writer<'_> {
         let (send, receive) = sync_channel(QUEUE_CAPACITY);
         let (error, done_bytes, written) = Default::default();
         let shared = Shared { queue: Mutex::new(receive), error, done_bytes, written };
-        let (is_staged, mut staged) = (self.replacement == Replacement::Together, Vec::new());
+        let is_staged = self.replacement == Replacement::Together;
+        let mut staged = Vec::new();
         let threads = if self.replacement == Replacement::OneAtATime { 1 } else { threads() };
         let dispatched = std::thread::scope(|scope| {
             let spawn = |_| scope.spawn(|| self.work(&shared));
@@ -203,7 +204,8 @@ mod tests {
     fn retries_if_the_temporary_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let new = placement(dir.path(), "name", EntryKind::File, &[7; 300_000]);
-        let (mut reported_bytes, mut swept) = (0, false);
+        let mut reported_bytes = 0;
+        let mut swept = false;
         new.run(&Interrupt::never(), |bytes| {
             reported_bytes += bytes;
             if !std::mem::replace(&mut swept, true) {

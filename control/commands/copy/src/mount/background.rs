@@ -47,7 +47,8 @@ pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<
         if node.output.quiet {
             return String::new();
         }
-        let (dir, log) = (dir.display(), log_path.display());
+        let dir = dir.display();
+        let log = log_path.display();
         format!("{dir}: mounted in the background; end with `umount {dir}`; log: {log}")
     })
 }

@@ -50,8 +50,10 @@ pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, Stri
         return Ok(Some(arguments));
     }
     let mut operands = Vec::new();
-    let (mut global, mut flags) = (vec![OsString::from("velo")], Vec::new());
-    let (mut is_fake, mut ignores_unknown) = (false, false);
+    let mut global = vec![OsString::from("velo")];
+    let mut flags = Vec::new();
+    let mut is_fake = false;
+    let mut ignores_unknown = false;
     let mut options = Vec::new();
     let mut rest = arguments.into_iter().skip(1);
     while let Some(argument) = rest.next() {

@@ -52,7 +52,9 @@ impl ControlClient {
     fn builds(&self) -> &HashSet<BlobId> {
         self.builds.get_or_init(|| {
             // Reads must not hang with the control service.
-            let ((sender, receiver), node, content) = (mpsc::channel(), self.node.clone(), self.content);
+            let (sender, receiver) = mpsc::channel();
+            let node = self.node.clone();
+            let content = self.content;
             std::thread::spawn(move || {
                 sender.send(get::blobs_built_from_deltas(&node, content, velo_api::PlanDetail::Local))
             });

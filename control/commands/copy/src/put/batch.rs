@@ -67,7 +67,8 @@ pub fn read(root: &Root, entries: &[WalkEntry]) -> anyhow::Result<Vec<Vec<u8>>> 
 
 fn read_file(root: &Root, entry: &WalkEntry) -> anyhow::Result<Vec<u8>> {
     let (fd, before) = root.open_file(entry)?;
-    let (file, mut content) = (File::from(fd), vec![0; entry.size_bytes as usize]);
+    let file = File::from(fd);
+    let mut content = vec![0; entry.size_bytes as usize];
     let read = file.read_exact_at(&mut content, 0);
     let context = || format!("cannot read {}", root.display_path(&entry.path));
     if !is_unchanged(file.as_fd(), before, || BlobId::of(&content)).with_context(context)? {

@@ -346,7 +346,8 @@ impl Directory<'_> {
         let mut builder = TreeBuilder::new();
         let mut summary = Summary::of(ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"") });
         summary.warnings = self.root.unmatched.warnings();
-        let (root, batches) = (self.root, batch::split_into_batches(&entries));
+        let root = self.root;
+        let batches = batch::split_into_batches(&entries);
         let read = |_: &mut [u8], at: u64| match batches[at as usize] {
             batch @ Batch::Contents(batch_entries) => {
                 batch::read(root, batch_entries).map(|contents| (batch, contents))
@@ -496,7 +497,8 @@ mod tests {
         let path = dir.path().join("file");
         std::fs::write(&path, b"old").unwrap();
         let file = File::open(&path).unwrap();
-        let (before, metadata) = (Stamp::of(&rustix::fs::fstat(&file).unwrap()), file.metadata().unwrap());
+        let before = Stamp::of(&rustix::fs::fstat(&file).unwrap());
+        let metadata = file.metadata().unwrap();
         assert!(velo_files::stamp::wait_for_timestamp_tick(&velo_files::stamp::Stamp::of(&metadata)));
         std::fs::hard_link(&path, dir.path().join("link")).unwrap();
         assert!(is_unchanged(file.as_fd(), before, || BlobId::of(b"old")).unwrap());

@@ -127,7 +127,9 @@ fn build_tree(
     outboards: &mut Outboards,
     step: Step<'_>,
 ) -> anyhow::Result<(Tree<Vec<u8>>, Summary)> {
-    let (mut builder, mut packs, mut ids) = (TreeBuilder::new(), PackBuilder::new(), PackIds::default());
+    let mut builder = TreeBuilder::new();
+    let mut packs = PackBuilder::new();
+    let mut ids = PackIds::default();
     let mut summary = Summary::of(ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"") });
     summary.warnings = root.unmatched.warnings();
     let read = |_: &mut [u8], index: u64| {
@@ -176,7 +178,9 @@ fn plan<'a>(source: &Source<'a>, id: ObjectId, view: &PutView) -> anyhow::Result
     let (Source::Directory { entries, tree, .. }, false) = (source, view.lacks_root) else {
         return Ok(vec![Upload::Root(offset(id.blob))]);
     };
-    let (mut uploads, mut small, mut small_bytes) = (Vec::new(), Vec::new(), 0);
+    let mut uploads = Vec::new();
+    let mut small = Vec::new();
+    let mut small_bytes = 0;
     for &index in &view.lacks_entries {
         let listed = ((index as usize) < tree.len())
             .then(|| tree.entry(index as usize))
@@ -277,8 +281,10 @@ impl RemotePut<'_> {
         progress: &mut Progress,
     ) -> anyhow::Result<Sent> {
         let mut previous = Previous::new(self.control.client(), self.interrupt, self.previous, outboards);
-        let (mut retry, mut futile_rounds) = (Retry::new(self.interrupt, SOURCE_TIMEOUT), 0);
-        let (mut least_lacking, sent) = ((true, u64::MAX), [AtomicU64::new(0), AtomicU64::new(0)]);
+        let mut retry = Retry::new(self.interrupt, SOURCE_TIMEOUT);
+        let mut futile_rounds = 0;
+        let mut least_lacking = (true, u64::MAX);
+        let sent = [AtomicU64::new(0), AtomicU64::new(0)];
         loop {
             progress.phase("checking");
             let control = self.control.clone();
@@ -370,8 +376,8 @@ impl RemotePut<'_> {
             })
         };
         let send_file = |content: SizedBlob, offset: u64, file: &File| {
-            let (before, range) =
-                (Stamp::of(&rustix::fs::fstat(file)?), offset.min(content.size_bytes)..content.size_bytes);
+            let before = Stamp::of(&rustix::fs::fstat(file)?);
+            let range = offset.min(content.size_bytes)..content.size_bytes;
             let result =
                 (file.metadata()?.len() == content.size_bytes).then(|| send_rest(content, range, file));
             let is_unchanged = Stamp::of(&rustix::fs::fstat(file)?).has_size_and_mtime_of(&before);
@@ -393,7 +399,8 @@ impl RemotePut<'_> {
                     .with_context(|| root.display_path(&entry.path))
             }
             (Source::Directory { root, .. }, Upload::Small(files)) => {
-                let (mut builder, mut pack) = (PackBuilder::new(), Vec::new());
+                let mut builder = PackBuilder::new();
+                let mut pack = Vec::new();
                 let mut append = |step: PackStep<'_>| {
                     if let PackStep::Append(bytes) = step {
                         pack.extend_from_slice(bytes);

@@ -138,7 +138,8 @@ impl Root {
     /// Returns all entries in tree order. Fails for devices, sockets, FIFOs, overlong names, and followed
     /// links that dangle or loop.
     pub fn walk(&self, interrupt: &Interrupt) -> anyhow::Result<Vec<WalkEntry>> {
-        let (mut entries, buffers) = (Vec::new(), Buffers::default());
+        let mut entries = Vec::new();
+        let buffers = Buffers::default();
         let mut level =
             vec![PendingDir { path: Vec::new(), readers: Readers::Everybody, ancestors: Vec::new() }];
         // The directories of one depth are read on all cores.
@@ -171,7 +172,8 @@ impl Root {
         &self,
         PendingDir { path, readers, ancestors }: &PendingDir,
     ) -> anyhow::Result<(Vec<WalkEntry>, Vec<PendingDir>)> {
-        let (dir, mut ancestors) = (self.open_directory(path)?, ancestors.clone());
+        let dir = self.open_directory(path)?;
+        let mut ancestors = ancestors.clone();
         if self.follow {
             let stat = rustix::fs::fstat(&dir).with_context(|| self.display_path(path))?;
             let inode = (stat.st_dev, stat.st_ino);
@@ -183,7 +185,8 @@ impl Root {
             }
             ancestors.push(inode);
         }
-        let (mut entries, mut subdirs) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut subdirs = Vec::new();
         let unreadable = || format!("cannot read {}", self.display_path(path));
         for entry in Dir::read_from(&dir).with_context(unreadable)? {
             let entry = entry.with_context(unreadable)?;

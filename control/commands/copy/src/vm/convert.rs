@@ -247,7 +247,8 @@ fn copy_dirty_ranges(
     progress: &mut Progress,
 ) -> anyhow::Result<RawImage> {
     let mut export = Export::open(uri, bitmap)?;
-    let (dirty, zeros) = (export.dirty()?, export.zeros()?);
+    let dirty = export.dirty()?;
+    let zeros = export.zeros()?;
     let data = subtract_ranges(&zeros, dirty.clone());
     progress.phase("reading");
     progress.total(data.iter().map(|range| range.end - range.start).sum());
@@ -287,7 +288,8 @@ fn sample_ranges(size_bytes: u64) -> impl Iterator<Item = Range<u64>> {
 /// Returns `ranges` minus the sorted ranges `excluded`. The result is sorted and disjoint.
 fn subtract_ranges(excluded: &[Range<u64>], mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_by_key(|candidate| candidate.start);
-    let (mut remaining, mut covered_end) = (Vec::new(), 0);
+    let mut remaining = Vec::new();
+    let mut covered_end = 0;
     for candidate in ranges {
         let mut at = candidate.start.max(covered_end);
         let next = excluded.partition_point(|range| range.end <= at);

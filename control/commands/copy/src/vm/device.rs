@@ -123,12 +123,14 @@ impl Device {
         verified::check(version, &|_| true, progress, interrupt)?;
         progress.phase("writing");
         progress.total(size_bytes);
-        let (pieces, buffers) = (Pieces::new(size_bytes), Buffers::default());
+        let pieces = Pieces::new(size_bytes);
+        let buffers = Buffers::default();
         with_progress(progress, interrupt, |step| {
             let job = |buffer: &mut [u8], index: u64| {
                 let new = verified::read_piece(version, index, buffer)?;
                 let mut spare = buffers.take();
-                let (old, offset) = (&mut spare[..new.len()], index * PIECE_BYTES);
+                let old = &mut spare[..new.len()];
+                let offset = index * PIECE_BYTES;
                 if self.file.read_exact_at(old, offset).is_err() || old != new {
                     self.file.write_all_at(new, offset).map_err(FileError::Write)?;
                 }

@@ -55,7 +55,8 @@ impl Summary {
             _ => "the whole image".to_owned(),
         };
         let received = output::bytes(self.traffic.received_bytes);
-        let (size, seconds) = (output::bytes(self.bytes), output::seconds(self.seconds));
+        let size = output::bytes(self.bytes);
+        let seconds = output::seconds(self.seconds);
         format!("{}: {size} in {seconds}, {method}; {received} received; {}", dest.display(), self.id)
     }
 }

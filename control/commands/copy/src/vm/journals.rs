@@ -63,7 +63,9 @@ fn partitions(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<u64>> 
     }
     read(0, &mut head)?;
     let sectors: Vec<u64> = if &head[512..520] == b"EFI PART" {
-        let (first, count, entry) = (le64(&head, 584), le32(&head, 592) as usize, le32(&head, 596) as usize);
+        let first = le64(&head, 584);
+        let count = le32(&head, 592) as usize;
+        let entry = le32(&head, 596) as usize;
         let table = usize::try_from(first.saturating_mul(SECTOR_BYTES)).ok().and_then(|at| head.get(at..));
         let entries = table.unwrap_or_default().chunks_exact(entry.max(128)).take(count.min(MAX_PARTITIONS));
         entries.filter(|entry| entry[..16] != [0; 16]).map(|entry| le64(entry, 32)).collect()
@@ -103,12 +105,15 @@ fn xfs_log_range(head: &[u8]) -> Option<Range<u64>> {
     }
     let block_bytes = be32(head, 4);
     let log_start = be32(head, 48) << 32 | be32(head, 52);
-    let (group_blocks, log_blocks, group_bits) = (be32(head, 84), be32(head, 96), u32::from(head[124]));
+    let group_blocks = be32(head, 84);
+    let log_blocks = be32(head, 96);
+    let group_bits = u32::from(head[124]);
     if log_start == 0 || group_bits >= 64 {
         return None;
     }
     // The number of the allocation group, and of the block in it.
-    let (group, block) = (log_start >> group_bits, log_start & ((1 << group_bits) - 1));
+    let group = log_start >> group_bits;
+    let block = log_start & ((1 << group_bits) - 1);
     let start = group.checked_mul(group_blocks)?.checked_add(block)?.checked_mul(block_bytes)?;
     Some(start..start.checked_add(log_blocks * block_bytes)?)
 }
@@ -126,7 +131,8 @@ mod tests {
     fn disk(mkfs: &[&str], gpt: bool) -> Option<(File, u64)> {
         const START: u64 = 1 << 20;
         let dir = tempfile::tempdir().expect("a folder");
-        let (path, size_bytes) = (dir.path().join("part"), 400u64 << 20);
+        let path = dir.path().join("part");
+        let size_bytes = 400u64 << 20;
         let part = File::create_new(&path).expect("file is created");
         part.set_len(size_bytes - START).expect("file is resized");
         let output = Command::new(mkfs[0]).args(&mkfs[1..]).arg(&path).output().ok()?;
@@ -167,7 +173,8 @@ mod tests {
     #[test]
     fn journals_are_found_in_real_file_systems() {
         // JBD2's magic number, and that of a record of XFS' log.
-        let (jbd2, record) = (0xc03b_3998u32.to_be_bytes(), 0xfeed_babeu32.to_be_bytes());
+        let jbd2 = 0xc03b_3998u32.to_be_bytes();
+        let record = 0xfeed_babeu32.to_be_bytes();
         for gpt in [false, true] {
             for (mkfs, magic) in [
                 (&["mkfs.ext4", "-q", "-F"][..], jbd2),

@@ -68,7 +68,8 @@ impl Uri {
     pub fn parse(text: &str) -> Option<Self> {
         if let Some(rest) = text.strip_prefix("nbd+unix://") {
             let (export, socket) = rest.split_once("?socket=")?;
-            let (export, server) = (export.trim_start_matches('/'), Server::Unix(socket.to_owned()));
+            let export = export.trim_start_matches('/');
+            let server = Server::Unix(socket.to_owned());
             return Some(Self { server, export: export.to_owned() });
         }
         let (host, export) = text.strip_prefix("nbd://")?.split_once('/')?;
@@ -145,7 +146,8 @@ impl Export {
     /// The ranges that have `flag` in a metadata context.
     fn ranges_with_flag(&mut self, context: Option<u32>, flag: u32) -> anyhow::Result<Vec<Range<u64>>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
-        let (mut at, size_bytes) = (0, self.size_bytes);
+        let mut at = 0;
+        let size_bytes = self.size_bytes;
         while at < size_bytes {
             let len = STATUS_BYTES.min(size_bytes - at);
             let start_offset = at;
@@ -270,7 +272,8 @@ impl Export {
         loop {
             let head: [u8; 20] = self.read_array()?;
             ensure!(head[..8] == OPTION_REPLY_MAGIC.to_be_bytes(), "uses an unsupported NBD protocol");
-            let (kind, data) = (read_be_u32(&head[12..]), self.read_payload(read_be_u32(&head[16..]))?);
+            let kind = read_be_u32(&head[12..]);
+            let data = self.read_payload(read_be_u32(&head[16..]))?;
             match kind {
                 number::REP_ACK => return Ok(()),
                 // Errors have the highest bit.
@@ -292,7 +295,8 @@ impl Export {
         loop {
             let head: [u8; 20] = self.read_array()?;
             ensure!(read_be_u32(&head) == REPLY_MAGIC, "the NBD server sent a malformed reply");
-            let (flags, kind) = (head[5], u16::from_be_bytes([head[6], head[7]]));
+            let flags = head[5];
+            let kind = u16::from_be_bytes([head[6], head[7]]);
             let payload = self.read_payload(read_be_u32(&head[16..]))?;
             // Error types have the highest bit set. The payload is a code and a length-prefixed message.
             if kind >> 15 == 1 {

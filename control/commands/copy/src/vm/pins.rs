@@ -79,7 +79,8 @@ pub fn append_delta(
     file: &File,
     pin: ChainPin,
 ) -> anyhow::Result<Link> {
-    let (base, target) = (encoded.delta.base().blob, encoded.delta.target().blob);
+    let base = encoded.delta.base().blob;
+    let target = encoded.delta.target().blob;
     let link = |delta| Link { target, base, delta, name: Name::Own };
     let link = link(store_and_pin(velod, file, pin, |delta| chain.clone().with_link(link(delta)))?);
     *chain = chain.clone().with_link(link);

@@ -226,13 +226,15 @@ fn probe(path: &Path) -> std::io::Result<Holes> {
 
 /// Rejects a bitmap that was not started at `base`, by comparing the unmarked ranges `unchanged`.
 fn check_base(base: &Version, file: &File, unchanged: &[Range<u64>]) -> anyhow::Result<()> {
-    let (mut image_bytes, mut base_bytes) = (vec![0; PIECE_BYTES as usize], vec![0; PIECE_BYTES as usize]);
+    let mut image_bytes = vec![0; PIECE_BYTES as usize];
+    let mut base_bytes = vec![0; PIECE_BYTES as usize];
     for range in unchanged {
         let mut at = range.start;
         while at < range.end {
             let in_piece = at % PIECE_BYTES;
             let len = (PIECE_BYTES - in_piece).min(range.end - at) as usize;
-            let (image_bytes, base_bytes) = (&mut image_bytes[..len], &mut base_bytes[..len]);
+            let image_bytes = &mut image_bytes[..len];
+            let base_bytes = &mut base_bytes[..len];
             file.read_exact_at(image_bytes, at)?;
             // Beyond its end the base reads as zeros, like the new part of a disk that has grown.
             base.read(at / PIECE_BYTES, in_piece as usize, base_bytes)?;

@@ -38,7 +38,8 @@ pub struct Removed {
 /// depend on it. If the argument is one of several names of the version, only that name is removed.
 pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
     let target = resolve_image(node, reference)?;
-    let (mut velod, control) = (node.velod()?, node.control()?);
+    let mut velod = node.velod()?;
+    let control = node.control()?;
     let links = list_deltas(&control)?;
     let incoming: Vec<_> = links.iter().filter(|link| link.target == target).collect();
     let recorded = chains::load(&mut velod, target)?;
@@ -104,7 +105,8 @@ pub fn remove_unused_deltas<'a>(
     links: impl Iterator<Item = &'a Link>,
 ) -> anyhow::Result<(usize, u64)> {
     let needed: HashSet<BlobId> = chains::load_all(velod)?.iter().flat_map(Chain::blobs).collect();
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for link in links.filter(|link| link.is_permanent() && !needed.contains(&link.delta)) {
         if has_other_holder(velod, control, link.delta)? {
             continue;

@@ -79,7 +79,8 @@ impl Serve<'_> {
             self.interrupt.check()?;
             std::thread::sleep(POLL_INTERVAL);
         };
-        let (started, pid) = (Instant::now(), guest.pid);
+        let started = Instant::now();
+        let pid = guest.pid;
         let fetch_options = FetchOptions { lazy: self.lazy, profile: true, timeout: PAGE_TIMEOUT };
         let control = Arc::new(ControlClient::new(self.node, id));
         let memory = Memory::serve(guest, content, &self.node.paths().socket(), control, fetch_options)?;
@@ -106,7 +107,8 @@ impl Serve<'_> {
         };
         drop(memory);
         self.node.output.result(&served, || {
-            let (filled, seconds) = (output::bytes(served.filled_bytes), output::seconds(served.seconds));
+            let filled = output::bytes(served.filled_bytes);
+            let seconds = output::seconds(served.seconds);
             let faults = output::count(served.faults, "page fault");
             if served.filled_bytes == served.bytes {
                 format!("The guest has all of its memory: {filled} in {seconds}, {faults}.")

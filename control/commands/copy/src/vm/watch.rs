@@ -68,8 +68,10 @@ pub struct Round {
 impl Round {
     fn text(&self) -> String {
         let rate = |rate: f64| output::bytes(rate as u64);
-        let (dirty, wire) = (rate(self.dirty_bytes_per_s), rate(self.wire_bytes_per_s));
-        let (delta, lag) = (output::bytes(self.delta_bytes), output::seconds(self.lag_seconds));
+        let dirty = rate(self.dirty_bytes_per_s);
+        let wire = rate(self.wire_bytes_per_s);
+        let delta = output::bytes(self.delta_bytes);
+        let lag = output::seconds(self.lag_seconds);
         let paused = if self.consistent { format!(", paused: {}", self.id) } else { String::new() };
         format!("{:>4}  dirty {dirty}/s, delta {delta} ({wire}/s), {lag} behind{paused}", self.round)
     }
@@ -143,7 +145,8 @@ impl Watch<'_> {
         mut qmp: Option<Qmp>,
         mut started: Instant,
     ) -> anyhow::Result<()> {
-        let (mut round, mut sent_bytes) = (0, u64::MAX);
+        let mut round = 0;
+        let mut sent_bytes = u64::MAX;
         loop {
             round += 1;
             let should_pause = sent_bytes <= FINAL_DELTA_BYTES || round > MAX_ROUNDS;
@@ -164,7 +167,8 @@ impl Watch<'_> {
                 ));
             }
             sent_bytes = encoded.delta_bytes;
-            let (lag, seconds) = (started.elapsed().as_secs_f64(), (started - previous_start).as_secs_f64());
+            let lag = started.elapsed().as_secs_f64();
+            let seconds = (started - previous_start).as_secs_f64();
             let dirty_bytes = encoded.pages * u64::from(self.options.page_bytes);
             let report = Round {
                 ok: true,
@@ -218,7 +222,8 @@ impl Watch<'_> {
             let (version, _) = loader.open(velod, &plan, None, &mut self.progress)?;
             if version.sized_blob().size_bytes == size_bytes {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
-                let (sized_blob, outboard) = (version.sized_blob(), version.outboard().cloned());
+                let sized_blob = version.sized_blob();
+                let outboard = version.outboard().cloned();
                 pins::pin_chain(velod, &plan.chain, ChainPin::Watch)?;
                 // The deltas of the current chain must expire last.
                 steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
@@ -317,7 +322,8 @@ impl Watch<'_> {
         if !last.steps.len().is_multiple_of(SHORTCUT_INTERVAL) {
             return Ok(());
         }
-        let (start, newest) = (last.chain.start, last.version()?);
+        let start = last.chain.start;
+        let newest = last.version()?;
         let encoded = chain::open_stored(velod, start).and_then(|base| {
             let encoding =
                 self.encoding(&base, NewVersion::Version(&newest), last.sized_blob.size_bytes, None);

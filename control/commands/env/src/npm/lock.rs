@@ -141,7 +141,8 @@ mod tests {
         let others =
             r#""node_modules/a/node_modules/b": {"os": ["!darwin"], "cpu": "x64"}, "node_modules/b": {}"#;
         let parse = |packages: String| Lock::parse(&format!(r#"{{"packages": {{{packages}}}}}"#));
-        let (lock, installed) = (parse(format!("{first}, {others}")).unwrap(), parse(first.into()).unwrap());
+        let lock = parse(format!("{first}, {others}")).unwrap();
+        let installed = parse(first.into()).unwrap();
         let missing = |platform| lock.find_difference(&installed, Some(platform)).map(String::as_str);
         assert_eq!(missing(["linux", "x64", "musl"]), Some("node_modules/a/node_modules/b"));
         assert_eq!([missing(["darwin", "x64", ""]), missing(["linux", "arm64", ""])], [None; 2]);

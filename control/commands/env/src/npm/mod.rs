@@ -103,7 +103,8 @@ impl<'a> Npm<'a> {
         let (manifests, lock) = parse().map_err(|error| Unshared::because(error.to_string()))?;
         let node_version = tool::text(Command::new("node").current_dir(project).arg("--version"))?;
         let settings = Settings::read(project, &node_version, pool).map_err(Unshared::after)?;
-        let (scratch, built) = (pool.scratch()?, OnceCell::new());
+        let scratch = pool.scratch()?;
+        let built = OnceCell::new();
         Ok(Self {
             project,
             start: &place.start,
@@ -228,7 +229,8 @@ impl Ecosystem for Npm<'_> {
     }
 
     fn install(&self, trees: &Trees, written: &mut Written) -> Result<()> {
-        let (skeleton, root) = (trees.get(WITHOUT_BUILDS).unwrap_or_else(|| &trees[COMPLETE]), Path::new(""));
+        let skeleton = trees.get(WITHOUT_BUILDS).unwrap_or_else(|| &trees[COMPLETE]);
+        let root = Path::new("");
         let mut record = tool::read_optional(&skeleton.path().join(INSTALLED))?;
         // npm builds an addon even if the lock file does not mention a script.
         let is_addon = |path: &str| {

@@ -20,7 +20,8 @@ fn own_entries(package: &Path) -> Result<Vec<PathBuf>> {
 
 /// Hashes the paths, modes and contents of a package.
 pub fn fingerprint(package: &Path) -> Result<blake3::Hash> {
-    let (mut hasher, mut queue) = (blake3::Hasher::new(), own_entries(package)?);
+    let mut hasher = blake3::Hasher::new();
+    let mut queue = own_entries(package)?;
     while let Some(path) = queue.pop() {
         let metadata = path.symlink_metadata()?;
         hasher.update(

@@ -68,7 +68,8 @@ impl Stage<'_> {
 
     /// Runs the install scripts without the user's settings, caches and home directory.
     fn run_scripts(&self) -> Result<()> {
-        let (root, home) = (self.root(), self.dir.join("home"));
+        let root = self.root();
+        let home = self.dir.join("home");
         let _ = fs::remove_file(root.join(NPMRC));
         // Scripts that install hooks stop at this repository.
         [home.clone()]
@@ -97,7 +98,8 @@ impl Stage<'_> {
     /// Moves each package that its key determines into a directory of its own. Returns these by path, and the skeleton under
     /// the empty path.
     pub fn split(&self, builds: Builds, is_build: &dyn Fn(&str) -> bool) -> Result<HashMap<String, PathBuf>> {
-        let (root, output) = (self.root(), self.dir.join("output"));
+        let root = self.root();
+        let output = self.dir.join("output");
         let mut paths = Vec::from_iter(Lock::installed(&root)?.packages.into_keys());
         if builds == Builds::LeftOut {
             paths

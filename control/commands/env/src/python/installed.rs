@@ -48,7 +48,8 @@ pub fn is_shared(metadata: &Path) -> bool {
 fn with_interpreter_of(venv: &Path, script: &[u8]) -> Option<Vec<u8>> {
     let end = script.windows(WRAPPER_END.len()).position(|window| window == WRAPPER_END.as_bytes())?;
     let (_, name) = str::from_utf8(&script[..end]).ok()?.rsplit_once("/'")?;
-    let (python, body) = (venv.join("bin").join(name), &script[end + WRAPPER_END.len()..]);
+    let python = venv.join("bin").join(name);
+    let body = &script[end + WRAPPER_END.len()..];
     let path = python.as_os_str().as_bytes();
     if path.len() + 3 <= MAX_SHEBANG_BYTES && !path.contains(&b' ') {
         return Some([b"#!", path, body].concat());
@@ -59,10 +60,12 @@ fn with_interpreter_of(venv: &Path, script: &[u8]) -> Option<Vec<u8>> {
 
 /// Adds the scripts of a tree with the path of the venv, and a `RECORD` with their hashes.
 pub fn add_scripts(layout: &mut Layout<'_>, tree: &Unpacked, venv: &Path) -> Result<()> {
-    let (root, mut rows) = (tree.path(), HashMap::new());
+    let root = tree.path();
+    let mut rows = HashMap::new();
     for entry in tree.entries().iter().filter(|entry| entry.path.starts_with(b"bin/") && entry.has_content())
     {
-        let (path, mut start) = (as_path(entry.path), Vec::new());
+        let path = as_path(entry.path);
+        let mut start = Vec::new();
         File::open(root.join(path))?.take(RELOCATABLE_START.len() as u64).read_to_end(&mut start)?;
         if start == RELOCATABLE_START.as_bytes()
             && let Some(script) = with_interpreter_of(venv, &fs::read(root.join(path))?)

@@ -57,7 +57,8 @@ fn uv_for<'a>(place: &'a Place, file: &str, options: &'a Options) -> Uv<'a> {
 
 /// Lets uv make the environment alone, and returns its messages.
 pub fn hand_over(place: &Place, file: &str, options: &Options) -> Result<String> {
-    let (uv, venv) = (uv_for(place, file, options), venv_of(&place.root));
+    let uv = uv_for(place, file, options);
+    let venv = venv_of(&place.root);
     uv.prepare(&venv)?;
     let is_complete =
         || fs::read_to_string(place.root.join(file)).is_ok_and(|text| Requirements::parse(&text).is_ok());
@@ -121,11 +122,10 @@ impl<'a> Python<'a> {
         scratch: TempDir,
         is_sync: bool,
     ) -> Result<Self> {
-        let (uv, own) = (uv_for(place, file, options), venv_of(&place.root));
-        let (venv, is_new) = (
-            if is_sync { own.clone() } else { scratch.path().join("venv") },
-            !own.join("pyvenv.cfg").exists(),
-        );
+        let uv = uv_for(place, file, options);
+        let own = venv_of(&place.root);
+        let venv = if is_sync { own.clone() } else { scratch.path().join("venv") };
+        let is_new = !own.join("pyvenv.cfg").exists();
         let (lock, prepared) = parallel::join(
             || Lock::parse(&place.root, file, text),
             || {
@@ -154,8 +154,8 @@ impl<'a> Python<'a> {
     fn install_only(&self, venv: &Path, packages: &[&Pinned]) -> Result<Command> {
         let names: HashSet<_> = packages.iter().map(|package| &package.name).collect();
         if self.uv.file == UV_LOCK {
-            let (mut uv, others) =
-                (self.uv.sync(venv), self.lock.rest.iter().filter(|name| !names.contains(name)));
+            let mut uv = self.uv.sync(venv);
+            let others = self.lock.rest.iter().filter(|name| !names.contains(name));
             uv.env("UV_PYTHON", venv.join("bin/python"))
                 .args(others.map(|name| format!("--no-install-package={name}")));
             return Ok(uv);
@@ -223,7 +223,8 @@ impl<'a> Python<'a> {
     /// A file differs from its `RECORD` if another package overwrote it, if uv's cache was edited through a
     /// link, or if the wheel is sloppy. Such a package is installed again `in_isolation`: alone, and without cache.
     fn unpack_wheels(&self, packages: &[&Pinned], in_isolation: bool) -> Result<Vec<PathBuf>> {
-        let (venv, mut wanted) = (self.scratch_venv()?, packages.to_vec());
+        let venv = self.scratch_venv()?;
+        let mut wanted = packages.to_vec();
         let flags =
             ["--no-build", "--link-mode=hardlink"].into_iter().chain(in_isolation.then_some("--no-cache"));
         while !wanted.is_empty()
@@ -257,10 +258,8 @@ impl<'a> Python<'a> {
 
     /// Copies a package out of a venv. Returns `None` if it is verified, and differs from its `RECORD`.
     fn extract(&self, venv: &Path, package: &Pinned, verify: bool) -> Result<Option<PathBuf>> {
-        let (dest, mut python) = (
-            venv.with_file_name(format!("package-{}", package.name)),
-            self.python(include_str!("extract.py")),
-        );
+        let dest = venv.with_file_name(format!("package-{}", package.name));
+        let mut python = self.python(include_str!("extract.py"));
         python.arg(venv).arg(&package.name).arg(&dest).arg(if verify { "verify" } else { "trust" });
         Ok((tool::text(&mut python)? != "mismatch").then_some(dest))
     }
@@ -309,7 +308,8 @@ impl Ecosystem for Python<'_> {
     }
 
     fn resolve(&self, inputs: &Inputs, resolver: &Resolver<'_>) -> Result<Trees> {
-        let (settings, options) = (&self.lock.settings, self.uv.options);
+        let settings = &self.lock.settings;
+        let options = self.uv.options;
         let foreign = settings.foreign_platform();
         if !foreign.is_empty() && resolver.locked().is_none() {
             return Err(Unshared::because("its settings select another platform"));
@@ -359,7 +359,8 @@ impl Ecosystem for Python<'_> {
     }
 
     fn install(&self, trees: &Trees, written: &mut Written) -> Result<()> {
-        let (venv, options) = (&self.venv, self.uv.options);
+        let venv = &self.venv;
+        let options = self.uv.options;
         let outdated = if self.is_new { Vec::new() } else { self.outdated(trees) };
         if !outdated.is_empty() {
             tool::run(self.uv.pip(venv).arg("uninstall").args(outdated))?;

@@ -52,8 +52,8 @@ impl Requirements {
                 let hashes = line.split(" --hash").skip(1).filter_map(|rest| rest.split([' ', '=']).nth(1));
                 let mut hashes: Vec<String> = hashes.map(str::to_owned).collect();
                 hashes.sort();
-                let (name, version) =
-                    (normalise(name.split('[').next().unwrap_or_default()), version.trim_matches([' ', '=']));
+                let name = normalise(name.split('[').next().unwrap_or_default());
+                let version = version.trim_matches([' ', '=']);
                 ensure!(
                     !name.is_empty()
                         && !version.is_empty()
@@ -82,7 +82,8 @@ pub(super) fn remove_ambiguous(pinned: &mut Vec<Pinned>) {
 
 /// Removes comments, joins continued lines, and separates words by one space.
 fn logical_lines(text: &str) -> Vec<String> {
-    let (mut lines, mut words) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut words = Vec::new();
     for line in text.trim_start_matches('\u{feff}').lines().chain([""]) {
         let continued = line.strip_suffix('\\').filter(|_| !line.trim_start().starts_with('#'));
         words.extend(continued.unwrap_or(line).split_whitespace().take_while(|word| !word.starts_with('#')));

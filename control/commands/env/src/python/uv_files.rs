@@ -54,7 +54,8 @@ pub fn parse_lock(text: &str) -> Result<(Vec<Pinned>, Vec<String>)> {
         let files = package.sdist.iter().chain(&package.wheels);
         let mut hashes = files.map(|file| file.hash.clone()).collect::<Option<Vec<_>>>()?;
         hashes.sort();
-        let (name, version) = (package.name.clone(), package.version.clone()?);
+        let name = package.name.clone();
+        let version = package.version.clone()?;
         Some(Pinned { name, version, hashes, is_source: package.wheels.is_empty(), line: String::new() })
     };
     // uv's report does not show which source it chose for a version that has several. The file is sorted.
@@ -73,8 +74,8 @@ pub fn parse_pylock(text: &str) -> Result<(Vec<Pinned>, String)> {
         let hash = |file: &toml::Value| file.get("url").and(file.get("hashes")).map(ToString::to_string);
         let mut hashes = wheels.iter().chain(package.get("sdist")).map(hash).collect::<Option<Vec<_>>>()?;
         hashes.sort();
-        let (name, version) =
-            (normalise(package.get("name")?.as_str()?), package.get("version")?.as_str()?.to_owned());
+        let name = normalise(package.get("name")?.as_str()?);
+        let version = package.get("version")?.as_str()?.to_owned();
         let line =
             toml::to_string(&toml::Table::from_iter([("packages".into(), vec![package.clone()].into())]))
                 .ok()?;

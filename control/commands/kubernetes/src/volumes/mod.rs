@@ -165,7 +165,8 @@ impl Volumes for Mounts {
         }
         // A changed policy does not affect mounted volumes, which kubelet publishes again and again.
         let source = self.policy.admit(&self.node, volume)?;
-        let (content, target) = (redact_url(&volume.content), volume.target.display());
+        let content = redact_url(&volume.content);
+        let target = volume.target.display();
         let id = self
             .mount_and_record(volume, &source, record)
             .inspect_err(|status| tracing::warn!(content, %target, error = status.message, "not mounted"))?;

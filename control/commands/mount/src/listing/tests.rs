@@ -14,7 +14,8 @@ fn tree(files: &Files) -> (Tree<Vec<u8>>, Vec<Vec<u8>>) {
     let mut builder = TreeBuilder::new();
     let mut sorted: Vec<_> = files.iter().collect();
     sorted.sort_by(|a, b| velo_object::path_order(a.0, b.0));
-    let (mut packs, mut open) = (Vec::new(), Vec::new());
+    let mut packs = Vec::new();
+    let mut open = Vec::new();
     let mut step = |step: PackStep<'_>| -> Result<(), ()> {
         match step {
             PackStep::Append(bytes) => open.extend_from_slice(bytes),
@@ -54,7 +55,8 @@ fn walk(listing: &Listing, packs: &[Vec<u8>]) -> Files {
     let mut stack = vec![(ROOT, Vec::new())];
     while let Some((directory, path)) = stack.pop() {
         // Resume after each entry, as the kernel may do.
-        let (mut from, mut count) = (0, 0);
+        let mut from = 0;
+        let mut count = 0;
         while let Some(child) = listing.children(directory, from).next() {
             from = child.next;
             count += 1;

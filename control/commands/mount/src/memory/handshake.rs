@@ -47,7 +47,8 @@ impl Handshake {
     fn receive(stream: &UnixStream) -> Result<Self, MemoryError> {
         stream.set_nonblocking(false)?;
         stream.set_read_timeout(Some(READ_TIMEOUT))?;
-        let (mut regions, mut userfault) = (Vec::new(), None);
+        let mut regions = Vec::new();
+        let mut userfault = None;
         let mut buffer = vec![0; 64 << 10];
         // The description may come in parts.
         while serde_json::from_slice::<serde_json::Value>(&regions).is_err() {

@@ -133,8 +133,10 @@ impl Overview {
     pub fn finish(mut self, at_ms: u64) -> Self {
         for rollout in &mut self.rollouts {
             rollout.summary = rollout.summarise();
-            let (sources, receivers) = (take(&mut rollout.sources), take(&mut rollout.receivers));
-            let (mut from_peers, mut tracked) = (0, 0);
+            let sources = take(&mut rollout.sources);
+            let receivers = take(&mut rollout.receivers);
+            let mut from_peers = 0;
+            let mut tracked = 0;
             for (source, bytes) in sources {
                 add(&mut tracked, bytes);
                 add(&mut from_peers, if receivers.contains(&source) { bytes } else { 0 });
@@ -217,7 +219,8 @@ mod tests {
 
     fn report(index: u64) -> Overview {
         let name = format!("n{index:03}");
-        let (done_permille, failed) = (999 - index, index % 100 == 7);
+        let done_permille = 999 - index;
+        let failed = index % 100 == 7;
         let rollout = RolloutProgress {
             nodes: 1,
             received_bytes: 100,

@@ -146,9 +146,11 @@ impl NameHistory<'_> {
                 operation.error()
             );
         }
-        let (conflicts, mut expected) = (self.last.conflicts(), Vec::new());
+        let conflicts = self.last.conflicts();
+        let mut expected = Vec::new();
         for (operation, record) in self.acknowledged() {
-            let (id, version) = (operation.change.id, record.value().version);
+            let id = operation.change.id;
+            let version = record.value().version;
             ensure!(record.id() == id, "version {version} has another value than requested");
             if let Some(expect) = operation.change.expect {
                 let old = predecessor(record).filter(|old| old.id.is_some());

@@ -20,7 +20,8 @@ fn mode(seed: u64) -> Mode {
 fn histories_keep_the_guarantees() {
     let single = *world::SINGLE_SEED;
     let count = if std::env::var_os("VELO_FULL").is_some() { 10_000 } else { 400 };
-    let (mut totals, mut failures) = (Statistics::new(), Vec::new());
+    let mut totals = Statistics::new();
+    let mut failures = Vec::new();
     for seed in single.map_or(0..count, |seed| seed..seed + 1) {
         *totals.entry("seeds").or_default() += 1;
         match run(seed, mode(seed), None) {

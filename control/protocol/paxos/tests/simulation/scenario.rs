@@ -135,7 +135,8 @@ impl Scenario {
         let id = (!is_deletion)
             .then(|| ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&number.to_le_bytes()) });
         let change = Change { name: name(index), id, expect };
-        let (read, started) = (read.and_then(|value| value.id), world.executor.now());
+        let read = read.and_then(|value| value.id);
+        let started = world.executor.now();
         world.history.lock().operations.push(Operation {
             change: change.clone(),
             read,
@@ -217,7 +218,8 @@ impl Scenario {
     }
 
     fn inject_fault(&self) {
-        let (world, node) = (&self.world, self.any_node());
+        let world = &self.world;
+        let node = self.any_node();
         if self.has_wrong_clocks {
             world.machines.lock()[node].clock_offset_ms =
                 world.below(60 * DAY_MS) as i64 - 30 * DAY_MS as i64;

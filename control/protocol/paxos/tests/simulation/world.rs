@@ -132,8 +132,8 @@ impl World {
         }
         let proposals =
             machine.proposals.values().filter(|_| !self.has_bug(Bug::VolatileProposals)).cloned().collect();
-        let (host, refs) =
-            (Arc::new(SimulatedHost { world: Arc::clone(self), node }), Arc::new(Mutex::new(refs)));
+        let host = Arc::new(SimulatedHost { world: Arc::clone(self), node });
+        let refs = Arc::new(Mutex::new(refs));
         let replica = Replica::new(host, Arc::clone(&refs), machine.voter_state.clone(), proposals, true);
         (machine.is_member, machine.is_leaving) = (true, false);
         machine.started_ms = self.executor.now().as_millis() as u64;
@@ -169,7 +169,8 @@ impl World {
         if let Some(bug) = *self.bug.lock() {
             bug.alter_request(&mut request);
         }
-        let (world, (sender, receiver)) = (Arc::clone(self), oneshot::channel());
+        let world = Arc::clone(self);
+        let (sender, receiver) = oneshot::channel();
         self.executor.spawn(None, async move {
             let arrives = world.transmit(from, to).await;
             let Some(process) = world.process(to).filter(|_| arrives) else { return };
@@ -258,7 +259,8 @@ impl Host for SimulatedHost {
         request: Message<Request>,
         timeout: Duration,
     ) -> Result<Message<Response>, CallError> {
-        let (world, to) = (&self.world, index_of(node));
+        let world = &self.world;
+        let to = index_of(node);
         if world.draw_fault(4) {
             drop(world.send(self.node, to, request.clone()));
         }
@@ -291,8 +293,8 @@ impl Host for SimulatedHost {
             self.world.isolate(self.node);
         }
         {
-            let (machine, mut history) =
-                (&mut self.world.machines.lock()[self.node], self.world.history.lock());
+            let machine = &mut self.world.machines.lock()[self.node];
+            let mut history = self.world.history.lock();
             match update {
                 Update::Voter(state) => {
                     history.note_voters(state.voters.as_ref());

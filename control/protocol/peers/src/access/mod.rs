@@ -235,7 +235,8 @@ mod tests {
             version,
             value: Some(Token { is_revoked, ..token(&[]) }),
         };
-        let (revoked, newer) = (record(1, true), record(2, false));
+        let revoked = record(1, true);
+        let newer = record(2, false);
         assert!(Token::rank(&revoked) > Token::rank(&newer));
     }
 

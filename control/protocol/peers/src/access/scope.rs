@@ -111,7 +111,8 @@ impl FromStr for Scope {
             }
             return Ok(Self(prefix.to_owned()));
         };
-        let (scheme, path) = (scheme.to_ascii_lowercase(), path.trim_end_matches('/'));
+        let scheme = scheme.to_ascii_lowercase();
+        let path = path.trim_end_matches('/');
         if !SCHEMES.contains(&scheme.as_str()) {
             return fail("a URL begins with s3://, gs://, az://, hf://, oci://, http:// or https://");
         }

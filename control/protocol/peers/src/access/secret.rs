@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn the_derived_values_are_stable() {
-        let (secret, mut other) = (Secret([0xab; 32]), [0xab; 32]);
+        let secret = Secret([0xab; 32]);
+        let mut other = [0xab; 32];
         other[31] = 0;
         assert_eq!(secret.id().access_key(), "VELOABABABABABABABAB");
         assert_eq!(TokenId::from_access_key("VELOABABABABABABABAB"), Some(secret.id()));

@@ -41,7 +41,8 @@ mod tests {
     #[test]
     fn queries_each_index_holder_once_nearest_first() {
         let node = |n| NodeId::from_bytes([n; 32]);
-        let (x, y) = (Key::of(&BlobId::of(b"x")), Key::of(&BlobId::of(b"y")));
+        let x = Key::of(&BlobId::of(b"x"));
+        let y = Key::of(&BlobId::of(b"y"));
         let ids = || [(x, vec![node(1), node(2)]), (y, vec![node(1), node(3)])];
         let mut lookup = Lookup::new(ids());
         let first = lookup.next_requests(|_| true, false);

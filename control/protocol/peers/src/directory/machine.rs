@@ -177,7 +177,8 @@ impl Directory {
         let missing_from = |sorted: &[Key], candidates: &[Key]| {
             candidates.iter().copied().filter(|key| sorted.binary_search(key).is_err()).collect::<Vec<_>>()
         };
-        let (new, dropped) = (missing_from(&self.local_keys, &keys), missing_from(&keys, &self.local_keys));
+        let new = missing_from(&self.local_keys, &keys);
+        let dropped = missing_from(&keys, &self.local_keys);
         self.local_keys = keys;
         for (keys, holds) in [(dropped, false), (new, true)] {
             self.enqueue(now, &keys, holds, |placement, range, zone| placement.holders(range, zone));
@@ -430,7 +431,8 @@ impl Directory {
         nodes.retain(is_eligible);
         pullers.retain(is_eligible);
         // The selection varies by requester, but always includes the origin readers and zone gateways.
-        let (zone, requester_key) = (self.placement.zone(&requester), node_key(&requester));
+        let zone = self.placement.zone(&requester);
+        let requester_key = node_key(&requester);
         let is_same_zone = |node: &NodeId| self.placement.zone(node) == zone;
         let order = |node: &NodeId| (!is_same_zone(node), weight(requester_key, node_key(node)));
         nodes.sort_by_cached_key(order);
@@ -515,8 +517,9 @@ mod tests {
 
     #[test]
     fn refused_keys_do_not_starve_the_others() {
-        let (mut now, own, other) =
-            (Instant::now(), NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
+        let mut now = Instant::now();
+        let own = NodeId::from_bytes([1; 32]);
+        let other = NodeId::from_bytes([2; 32]);
         let mut directory = Directory::new(now, own, "zone", &[7; 32], 0.5);
         let indexer = |node| Indexer { node, zone: "zone".to_owned(), started_ms: 1 };
         directory.handle_members(now, [own, other].map(indexer));
@@ -538,7 +541,9 @@ mod tests {
 
     #[test]
     fn announcement_timestamps_increase_across_restarts() {
-        let (now, own, other) = (Instant::now(), NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
+        let now = Instant::now();
+        let own = NodeId::from_bytes([1; 32]);
+        let other = NodeId::from_bytes([2; 32]);
         let first = |stamp_ms| {
             let mut directory = Directory::new(now, own, "zone", &[7; 32], 0.5);
             directory.set_min_timestamp(stamp_ms, 1000);

@@ -316,7 +316,8 @@ impl<S: Clone> Board<S> {
             self.completed_pieces -= pieces;
             self.completed.pop_front();
         }
-        let (runs, window) = (usize::from(report.capacity.runs), usize::from(report.capacity.window));
+        let runs = usize::from(report.capacity.runs);
+        let window = usize::from(report.capacity.window);
         self.members.entry(node).and_modify(|member| member.is_asking = !report.wanted.is_empty());
         let readers = self.members.values().filter(|member| member.is_asking || !member.runs.is_empty());
         let (readers, running) =

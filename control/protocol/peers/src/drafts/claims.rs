@@ -76,7 +76,8 @@ impl<S: Clone> Claims<S> {
                 None if self.entries.len() >= MAX_ENTRIES => return Turn::Granted,
                 _ => now,
             };
-            let (ticket, read_bytes) = (claim.ticket, claim.read_bytes);
+            let ticket = claim.ticket;
+            let read_bytes = claim.read_bytes;
             self.entries.insert(*key, Entry::Held { node, ticket, read_bytes, renewed_at: now, progress_at });
             Turn::Granted
         };

@@ -68,7 +68,9 @@ impl Reader {
 proptest! {
     #[test]
     fn each_piece_is_downloaded_once_in_any_order_of_reports(steps in prop::collection::vec((0..3usize, any::<bool>()), 0..60)) {
-        let (now, mut board, mut readers) = (Instant::now(), Board::new(7), [0, 1, 2].map(Reader::new));
+        let now = Instant::now();
+        let mut board = Board::new(7);
+        let mut readers = [0, 1, 2].map(Reader::new);
         for (index, finishes) in steps {
             readers[index].report(&mut board, now);
             if finishes {
@@ -88,8 +90,9 @@ proptest! {
 
 #[test]
 fn the_runs_and_the_role_of_a_silent_participant_pass_to_another() {
-    let (start, mut board, [mut silent, mut other]) =
-        (Instant::now(), Board::new(7), [0, 1].map(Reader::new));
+    let start = Instant::now();
+    let mut board = Board::new(7);
+    let [mut silent, mut other] = [0, 1].map(Reader::new);
     assert!(silent.report(&mut board, start).is_verifier);
     other.drain(&mut board, start);
     assert_eq!(other.downloaded.len() as u64, PIECES - 8);
@@ -99,7 +102,9 @@ fn the_runs_and_the_role_of_a_silent_participant_pass_to_another() {
 
 #[test]
 fn an_idle_participant_measures_itself_and_then_takes_over_slow_runs() {
-    let (start, mut board, [mut slow, mut idle]) = (Instant::now(), Board::new(7), [0, 1].map(Reader::new));
+    let start = Instant::now();
+    let mut board = Board::new(7);
+    let [mut slow, mut idle] = [0, 1].map(Reader::new);
     let only_eight = |report: &mut Report<()>| report.wanted.iter_mut().for_each(|range| range.end = 8);
     let mut granted = Vec::new();
     for second in 0..7 {
@@ -113,7 +118,8 @@ fn an_idle_participant_measures_itself_and_then_takes_over_slow_runs() {
 
 #[test]
 fn the_number_of_runs_follows_the_rate_of_all_participants() {
-    let (start, mut board) = (Instant::now(), Board::new(7));
+    let start = Instant::now();
+    let mut board = Board::new(7);
     let mut readers: Vec<Reader> = (0..8).map(Reader::new).collect();
     let mut runs_after_reports = |readers: &mut [Reader], ms| {
         readers
@@ -130,7 +136,8 @@ fn the_number_of_runs_follows_the_rate_of_all_participants() {
 
 #[test]
 fn a_new_board_learns_the_values_before_it_grants_runs() {
-    let (now, mut reader) = (Instant::now(), Reader::new(0));
+    let now = Instant::now();
+    let mut reader = Reader::new(0);
     let mut board = Board::new(7);
     reader.report(&mut board, now);
     reader.finish_runs();
@@ -143,7 +150,9 @@ fn a_new_board_learns_the_values_before_it_grants_runs() {
 
 #[test]
 fn damage_ends_the_download_of_all_and_leaves_no_values() {
-    let (now, mut board, [mut first, mut second]) = (Instant::now(), Board::new(7), [0, 1].map(Reader::new));
+    let now = Instant::now();
+    let mut board = Board::new(7);
+    let [mut first, mut second] = [0, 1].map(Reader::new);
     second.report(&mut board, now);
     first.drain(&mut board, now);
     let damaged = Some(End::Damaged(Failure::other("damaged")));
@@ -156,10 +165,12 @@ fn damage_ends_the_download_of_all_and_leaves_no_values() {
 
 #[test]
 fn lost_pieces_are_downloaded_again_by_one_participant() {
-    let (start, mut board, [mut dead, mut first, mut second]) =
-        (Instant::now(), Board::new(7), [0, 1, 2].map(Reader::new));
+    let start = Instant::now();
+    let mut board = Board::new(7);
+    let [mut dead, mut first, mut second] = [0, 1, 2].map(Reader::new);
     dead.drain(&mut board, start);
-    let (wanted, mut have) = (PieceRanges::from_iter(std::iter::once(0..PIECES)), PieceSet::full(PIECES));
+    let wanted = PieceRanges::from_iter(std::iter::once(0..PIECES));
+    let mut have = PieceSet::full(PIECES);
     have.remove(5);
     let granted = |board: &mut _, reader: &mut Reader, seconds| {
         let now = start + Duration::from_secs(seconds);
@@ -180,7 +191,8 @@ fn lost_pieces_are_downloaded_again_by_one_participant() {
 
 #[test]
 fn a_claim_holds_while_it_is_renewed_and_makes_progress() {
-    let (start, mut claims) = (Instant::now(), Claims::<u8>::default());
+    let start = Instant::now();
+    let mut claims = Claims::<u8>::default();
     let mut turn = |second, ticket, read_bytes| {
         let claim =
             Claim { ticket, keys: vec![[1; 32]], read_bytes, is_delayed: false, ignores_mappings: false };

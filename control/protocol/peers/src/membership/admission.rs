@@ -87,7 +87,8 @@ impl Admission {
     pub fn recount(&mut self, members: impl Iterator<Item = NodeId>) {
         self.admitted = members.collect();
         self.direct.retain(|node| self.admitted.contains(node));
-        let (verified, direct) = (&self.verified, &self.direct);
+        let verified = &self.verified;
+        let direct = &self.direct;
         self.indirect =
             self.admitted.iter().filter(|node| !verified.contains(node) && !direct.contains(node)).count();
     }

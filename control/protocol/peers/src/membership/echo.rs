@@ -65,7 +65,8 @@ mod tests {
     use crate::signed::tests::signer;
 
     fn keyring(key: u8) -> Keyring {
-        let (authority, mut keyring) = (signer(), Keyring::default());
+        let authority = signer();
+        let mut keyring = Keyring::default();
         let key =
             authority.sign(&GossipKey { cluster: [0; 32], epoch: 1, revoked_serial: 0, key: [key; 32] });
         assert!(keyring.merge(&key, &[0; 32], authority.public(), 0, 0));
@@ -74,7 +75,8 @@ mod tests {
 
     #[test]
     fn only_complete_echoes_of_members_are_accepted() {
-        let (ours, theirs) = (keyring(1), keyring(2));
+        let ours = keyring(1);
+        let theirs = keyring(2);
         let echo = Echo { target: NodeId::from_bytes([7; 32]), sequence: 5, kind: EchoKind::Request(None) };
         let datagram = echo.seal(&ours, 200).expect("a key");
         assert_eq!(&datagram[..8], b"VGE1\x01\0\0\0");

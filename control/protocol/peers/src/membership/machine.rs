@@ -151,7 +151,8 @@ impl BroadcastHandler<Peer> for BroadcastReceiver {
 
     fn receive_item(&mut self, data: &[u8], sender: Option<&Peer>) -> Result<Option<Key>, Refused> {
         let item: Item = postcard::from_bytes(data).map_err(|error| Refused(error.to_string()))?;
-        let (mut newest, refused) = (self.newest.lock(), |error: SignatureError| Refused(error.to_string()));
+        let mut newest = self.newest.lock();
+        let refused = |error: SignatureError| Refused(error.to_string());
         // Each item arrives many times, so its signature is verified only if it is new.
         let (key, event) = match item {
             Item::RevokedSerial(serial) if serial <= self.serial => return Ok(None),
@@ -172,8 +173,8 @@ impl BroadcastHandler<Peer> for BroadcastReceiver {
                 (Key::Holds(node, announcement.sent_ms), GossipEvent::Holds(node, Box::new(announcement)))
             }
             Item::Record(signed) => {
-                let (node, version) =
-                    (signed.signer, signed.decode_unverified::<MemberRecord>().map_err(refused)?.version);
+                let node = signed.signer;
+                let version = signed.decode_unverified::<MemberRecord>().map_err(refused)?.version;
                 if newest.versions.get(&node).is_some_and(|&stored_version| stored_version >= version) {
                     return Ok(None);
                 }
@@ -246,7 +247,8 @@ impl Machine {
     pub fn new(options: GossipOptions, seed: [u8; 32]) -> Self {
         let me = Peer { node: options.node, generation: options.generation, address: options.advertised };
         let admission = Arc::new(Mutex::new(Admission::new(me.clone())));
-        let (events, newest) = (EventQueue::default(), Arc::<Mutex<LatestBroadcasts>>::default());
+        let events = EventQueue::default();
+        let newest = Arc::<Mutex<LatestBroadcasts>>::default();
         let handler = BroadcastReceiver {
             cluster: options.cluster,
             newest: Arc::clone(&newest),

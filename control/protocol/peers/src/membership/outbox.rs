@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn unreachable_members_do_not_delay_connected_ones() {
-        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let mut outbox = Outbox::default();
+        let now = Instant::now();
         (0..200).for_each(|number| outbox.push(now, member(number, number < 100), None));
         assert_eq!(std::iter::from_fn(|| outbox.poll_call()).count(), MAX_CALLS[1] + MAX_CALLS[2]);
         let caller = member(199, false);
@@ -166,7 +167,9 @@ mod tests {
 
     #[test]
     fn dials_back_off_until_the_record_changes() {
-        let (mut outbox, start, lost) = (Outbox::default(), Instant::now(), member(1, false));
+        let mut outbox = Outbox::default();
+        let start = Instant::now();
+        let lost = member(1, false);
         let mut dials = |second, recipient| {
             let now = start + Duration::from_secs(second);
             outbox.push(now, recipient, None);

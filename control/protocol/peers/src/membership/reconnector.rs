@@ -46,7 +46,8 @@ impl Reconnector {
         let is_alone = roster.is_alone(me);
         lost.retain(|entry| is_alone || !entry.member.record.is_ephemeral());
         if !lost.is_empty() && (is_alone || self.ticks.is_multiple_of(TICKS_PER_ROUND)) {
-            let (first, count) = (self.cursor % lost.len(), lost.len().min(LOST_PER_ROUND));
+            let first = self.cursor % lost.len();
+            let count = lost.len().min(LOST_PER_ROUND);
             due.extend(lost.iter().cycle().skip(first).take(count));
             self.cursor = first + count;
         }

@@ -274,15 +274,17 @@ mod tests {
 
     #[test]
     fn unknown_members_are_contacted_at_once_and_lost_ones_in_turn() {
-        let (me, mut roster, mut reconnector) =
-            (signer().public(), Roster::default(), Reconnector::default());
+        let me = signer().public();
+        let mut roster = Roster::default();
+        let mut reconnector = Reconnector::default();
         let mut add = |liveness| {
             let member = checked(&signer(), &record(1, false)).expect("valid");
             roster.merge(&member);
             roster.set_liveness(member.node(), liveness);
             member.node()
         };
-        let (_, unknown) = (add(Liveness::Alive), add(Liveness::Unknown));
+        add(Liveness::Alive);
+        let unknown = add(Liveness::Unknown);
         let down: HashSet<NodeId> = (0..100).map(|_| add(Liveness::Down)).collect();
         let ticks: Vec<Vec<NodeId>> = (0..60)
             .map(|_| reconnector.tick(&roster, me).into_iter().map(|(node, _)| node).collect())
@@ -294,7 +296,8 @@ mod tests {
 
     #[test]
     fn merges_newer_records_and_keeps_early_liveness() {
-        let (a, b) = (signer(), signer());
+        let a = signer();
+        let b = signer();
         let mut roster = Roster::default();
         assert!(!roster.set_liveness(a.public(), Liveness::Alive));
         let second = checked(&a, &record(2, false)).expect("valid");
@@ -322,7 +325,8 @@ mod tests {
 
     #[test]
     fn dead_nodes_without_a_record_do_not_fill_the_roster() {
-        let (mut roster, last) = (Roster::default(), signer());
+        let mut roster = Roster::default();
+        let last = signer();
         for n in 0..2 * MAX_MEMBERS as u64 {
             let mut node = [0; 32];
             node[..8].copy_from_slice(&n.to_le_bytes());
@@ -373,7 +377,8 @@ mod tests {
         let (mut pruned, members) = roster_of(KEPT_ABSENT + 1);
         let (unpruned, _) = roster_of(KEPT_ABSENT + 1);
         let expire = |roster: &mut Roster| roster.expire_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());
-        let (mut oldest, node) = (members[0].clone(), members[0].node());
+        let mut oldest = members[0].clone();
+        let node = members[0].node();
         assert_eq!(expire(&mut pruned), [node]);
         let peer_versions = pruned.versions();
         assert_eq!(
@@ -406,10 +411,12 @@ mod tests {
         add(Role::Ephemeral, Liveness::Alive);
         add(Role::EphemeralSigner, Liveness::Down);
         add(Role::Permanent, Liveness::Down);
-        let (now, signers) = (Instant::now(), HashSet::from([writer]));
+        let now = Instant::now();
+        let signers = HashSet::from([writer]);
         assert_eq!(roster.get(&gone).expect("exists").state(), PeerState::Left);
         assert_eq!(roster.expire_ephemeral(now, &signers), []);
-        let (sent, versions) = (roster.compare(&[]).0, roster.versions());
+        let sent = roster.compare(&[]).0;
+        let versions = roster.versions();
         assert!(sent.len() == 4 && sent.iter().all(|signed| signed.signer != gone), "it does not circulate");
         assert_eq!(roster.expire_ephemeral(now + EPHEMERAL_LIFETIME, &signers), [gone]);
         assert_eq!((roster.versions(), roster.has_departures()), (versions, false));

@@ -191,7 +191,8 @@ mod tests {
 
     /// Sends one datagram on a path that carries `max_bytes`. Returns whether it also took the session.
     fn is_tunnelled(routes: &mut Routes, now: Instant, bytes: usize, max_bytes: usize) -> bool {
-        let (node, address) = (NodeId::from_bytes([1; 32]), ([127, 0, 0, 1], 1).into());
+        let node = NodeId::from_bytes([1; 32]);
+        let address = ([127, 0, 0, 1], 1).into();
         routes.handle_sent(now, Transmit { node, address, datagram: vec![0; bytes] });
         let mut tunnelled = false;
         for now in [now, now + ECHO_TIMEOUT] {
@@ -212,7 +213,8 @@ mod tests {
 
     #[test]
     fn gossip_takes_the_session_only_while_udp_is_blocked() {
-        let (mut routes, mut now) = (Routes::default(), Instant::now());
+        let mut routes = Routes::default();
+        let mut now = Instant::now();
         let tunnelled = [1500, 1500, 0, 0, 1500, 1500].map(|max_bytes| {
             now += ECHO_INTERVAL;
             is_tunnelled(&mut routes, now, 100, max_bytes)
@@ -230,7 +232,8 @@ mod tests {
 
     #[test]
     fn a_late_reply_opens_its_route_and_gives_the_others_more_time() {
-        let (mut routes, start) = (Routes::default(), Instant::now());
+        let mut routes = Routes::default();
+        let start = Instant::now();
         test(&mut routes, start, 1);
         routes.handle_timeout(start + ECHO_TIMEOUT);
         test(&mut routes, start + ECHO_INTERVAL, 1);
@@ -248,7 +251,8 @@ mod tests {
 
     #[test]
     fn a_node_that_did_not_run_waits_for_the_replies_in_its_socket() {
-        let (mut routes, start) = (Routes::default(), Instant::now());
+        let mut routes = Routes::default();
+        let start = Instant::now();
         test(&mut routes, start, 1);
         routes.handle_timeout(start + ECHO_INTERVAL);
         assert_eq!(routes.is_blocked(member(1)), Some(false));
@@ -258,7 +262,8 @@ mod tests {
 
     #[test]
     fn a_small_mtu_diverts_only_large_datagrams() {
-        let (mut routes, now) = (Routes::default(), Instant::now());
+        let mut routes = Routes::default();
+        let now = Instant::now();
         let tunnelled = [100, 1350, 100, 1350].map(|bytes| is_tunnelled(&mut routes, now, bytes, 1272));
         assert_eq!(tunnelled, [false, true, false, true]);
     }

@@ -252,7 +252,8 @@ impl Sealer {
         let read_u64 = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
         let epoch = u32::from_le_bytes(header[4..8].try_into().expect("4 bytes"));
         let sender = NodeId::from_bytes(header[8..40].try_into().expect("32 bytes"));
-        let (generation, counter) = (read_u64(40), read_u64(48));
+        let generation = read_u64(40);
+        let counter = read_u64(48);
         if sender == self.node {
             return Err(OpenError::Own);
         }
@@ -312,7 +313,8 @@ mod tests {
         let authority = signer();
         let (keyring, _) = keyring(&authority, 1..=1);
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));
-        let (mut from, mut to) = (Sealer::new(a, 1), Sealer::new(b, 1));
+        let mut from = Sealer::new(a, 1);
+        let mut to = Sealer::new(b, 1);
         let datagram = from.seal(&keyring, b"hello").expect("a key");
         assert_eq!(datagram.len(), 5 + MAX_SEALED_OVERHEAD_BYTES);
         for at in 0..datagram.len() {
@@ -338,7 +340,8 @@ mod tests {
     fn keys_of_earlier_starts_and_epochs_are_dropped() {
         let authority = signer();
         let [a, b, me] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 32]));
-        let ((first, _), (second, _)) = (keyring(&authority, 1..=1), keyring(&authority, 1..=2));
+        let (first, _) = keyring(&authority, 1..=1);
+        let (second, _) = keyring(&authority, 1..=2);
         let mut to = Sealer::new(me, 1);
         for (sender, generation) in [(a, 1), (a, 2), (a, 3), (b, 1)] {
             let datagram = Sealer::new(sender, generation).seal(&first, b"x").expect("a key");
@@ -353,11 +356,13 @@ mod tests {
 
     #[test]
     fn key_rotation_validates_keys_and_has_a_grace_period() {
-        let (authority, other) = (signer(), signer());
+        let authority = signer();
+        let other = signer();
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));
         let (old, keys) = keyring(&authority, 1..=1);
         let (mut new, _) = keyring(&authority, 1..=1);
-        let (mut from, mut to) = (Sealer::new(a, 1), Sealer::new(b, 1));
+        let mut from = Sealer::new(a, 1);
+        let mut to = Sealer::new(b, 1);
         let next = GossipKey { cluster: [0; 32], epoch: 2, revoked_serial: 1, key: [9; 32] };
         assert!(!new.merge(&other.sign(&next), &[0; 32], authority.public(), 1, 100), "another signer");
         assert!(!new.merge(&authority.sign(&next), &[1; 32], authority.public(), 1, 100), "another cluster");

@@ -63,7 +63,9 @@ mod tests {
 
     #[test]
     fn a_reply_acquits_and_overload_excuses_for_a_limited_time() {
-        let (start, node, mut evidence) = (Instant::now(), NodeId::from_bytes([1; 32]), Evidence::default());
+        let start = Instant::now();
+        let node = NodeId::from_bytes([1; 32]);
+        let mut evidence = Evidence::default();
         let at = |seconds| start + Duration::from_secs(seconds);
         evidence.record_reply(at(1), node);
         assert!(!evidence.convicts(node, at(4)) && evidence.convicts(node, at(6)));

@@ -104,7 +104,8 @@ impl Refs {
         {
             return cached.digest;
         }
-        let (mut from_ms, mut until_ms) = (0, u64::MAX);
+        let mut from_ms = 0;
+        let mut until_ms = u64::MAX;
         let mut digests = Vec::with_capacity(self.entries.len() * 32);
         for entry in self.entries.values() {
             match entry.state.current.expires_at_ms() {

@@ -170,7 +170,8 @@ fn sort_conflicts(conflicts: &mut Vec<Conflict>) {
 
 /// Merges two states of a name, each given as its current record and its lineage.
 pub(super) fn join(states: [(&CheckedRef, &Lineage); 2]) -> (CheckedRef, Lineage) {
-    let (mut joined, mut candidates) = (Lineage::<CheckedRef>::default(), Vec::new());
+    let mut joined = Lineage::<CheckedRef>::default();
+    let mut candidates = Vec::new();
     for (current, lineage) in states {
         candidates.push(current);
         candidates.extend(&lineage.siblings);

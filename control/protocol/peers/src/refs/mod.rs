@@ -284,7 +284,8 @@ impl Refs {
     /// # Errors
     /// [`RefError`].
     pub fn check_change(&self, change: &Change) -> Result<(), RefError> {
-        let (name, live) = (&change.name, self.live(&change.name));
+        let name = &change.name;
+        let live = self.live(&change.name);
         let current_version = live.map_or(0, |state| state.current.value().version);
         if let Some(expected) = change.expect
             && expected != current_version

@@ -167,7 +167,8 @@ impl CheckedRef {
     /// The reason for rejecting it.
     pub fn check_numbers(&self, now_ms: u64) -> Result<(), String> {
         let max = super::highest_number(now_ms);
-        let (record, value) = (&self.record, self.value());
+        let record = &self.record;
+        let value = self.value();
         let numbers = [record.epoch, record.created_ms, value.version, value.written_ms];
         if numbers.into_iter().any(|number| number > max) {
             return Err(format!("the record of `{}` has an impossibly high number", record.name));

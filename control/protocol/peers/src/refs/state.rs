@@ -122,7 +122,8 @@ impl RefState {
 
     /// Merges a received state of the same name into this one.
     pub fn join(&self, other: &Self) -> Self {
-        let (old, new) = (&self.current, &other.current);
+        let old = &self.current;
+        let new = &other.current;
         let (winner, loser) = if new.wins_against(old) { (new, old) } else { (old, new) };
         let lost = if winner.conflicts_with(loser) {
             Some(Lost { id: loser.id(), writer: loser.writer(), created_ms: loser.record.created_ms })

@@ -81,7 +81,8 @@ fn a_revoked_writers_names_can_be_taken_over() {
 #[test]
 fn older_creation_wins_and_the_conflict_is_reported() {
     let [a, b, _] = &*SIGNERS;
-    let (mut one, mut two) = (Refs::new([0; 32]), Refs::new([0; 32]));
+    let mut one = Refs::new([0; 32]);
+    let mut two = Refs::new([0; 32]);
     let older = write(&mut one, &change("x", Some(id(1)), Some(0)), a, 5);
     let newer = write(&mut two, &change("x", Some(id(2)), Some(0)), b, 6);
     let lost = Lost { id: Some(id(2)), writer: b.public(), created_ms: 6 };
@@ -212,7 +213,8 @@ fn tombstones_do_not_count_against_the_limit() {
 #[test]
 fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
     let [a, b, _] = &*SIGNERS;
-    let (begin, name) = (1_800_000_000_000, "x".parse::<RefName>().expect("a name"));
+    let begin = 1_800_000_000_000;
+    let name = "x".parse::<RefName>().expect("a name");
     let [mut writer, mut other, mut absent] = [0; 3].map(|_| Refs::new([0; 32]));
     let live = write(&mut writer, &change("x", Some(id(1)), None), a, begin);
     for refs in [&mut other, &mut absent] {
@@ -247,7 +249,9 @@ fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
 }
 
 fn exchange(from: &Refs, to: &Refs, page: usize) -> (Vec<Signed>, Vec<Signed>) {
-    let (mut to_send, mut wanted, mut after) = (Vec::new(), Vec::new(), None);
+    let mut to_send = Vec::new();
+    let mut wanted = Vec::new();
+    let mut after = None;
     loop {
         let digests = from.page(after.as_ref(), page, 0);
         let last = digests.len() < page;
@@ -318,9 +322,11 @@ fn replicate(
 
 #[test]
 fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
-    let (day, now) = (CLOCK_SKEW_MS, 1_800_000_000_000);
+    let day = CLOCK_SKEW_MS;
+    let now = 1_800_000_000_000;
     for wrong_ms in [now + 2 * day, now + 400 * day, now + 80_000 * day, now - 2 * day, 1] {
-        let (mut writer, mut reader) = (Refs::new([0; 32]), Refs::new([0; 32]));
+        let mut writer = Refs::new([0; 32]);
+        let mut reader = Refs::new([0; 32]);
         replicate((&mut writer, &mut reader), Some(id(1)), (wrong_ms, now));
         replicate((&mut writer, &mut reader), Some(id(2)), (now, now));
         replicate((&mut writer, &mut reader), Some(id(3)), (now, wrong_ms));
@@ -335,7 +341,8 @@ fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
 
 /// Writes `x` on the branch with this number, and returns the new state.
 fn write_on(refs: &mut Refs, branch: usize, id: Option<ObjectId>, now_ms: u64) -> RefState {
-    let (name, signer) = ("x".parse().expect("a name"), &SIGNERS[branch % 3]);
+    let name = "x".parse().expect("a name");
+    let signer = &SIGNERS[branch % 3];
     let branch = Branch::without_quorum(branch as u64);
     let state = refs.successor(&name, id, now_ms, branch, |record| signer.sign(record)).expect("a version");
     refs.restore(state.clone());

@@ -149,7 +149,8 @@ impl Chain {
     /// # Errors
     /// [`ChainError`].
     pub fn extend(&mut self, verified: VerifiedUpdate) -> Result<(), ChainError> {
-        let (next, update) = (self.oldest(), &verified.update);
+        let next = self.oldest();
+        let update = &verified.update;
         if update.cluster != next.update.cluster || update.repository != next.update.repository {
             return Err(ChainError::Foreign(verified.id));
         }

@@ -62,7 +62,8 @@ pub struct FetchRequest {
 impl FetchRequest {
     /// Parses a sequence of packet lines. Returns `None` if it is malformed.
     pub fn parse(mut body: &[u8]) -> Option<Self> {
-        let (mut request, mut hasher) = (Self::default(), blake3::Hasher::new());
+        let mut request = Self::default();
+        let mut hasher = blake3::Hasher::new();
         while !body.is_empty() {
             let mut length = [0; 2];
             hex::decode_to_slice(body.get(..4)?, &mut length).ok()?;

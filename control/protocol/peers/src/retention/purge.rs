@@ -59,7 +59,8 @@ impl Purge {
     pub fn split(&self, number: u64) -> Vec<(PartKey, PurgePart)> {
         let count = self.roots.len().max(self.files.len()).div_ceil(PART_IDS);
         let count = u16::try_from(count).unwrap_or(u16::MAX);
-        let (mut roots, mut files) = (self.roots.chunks(PART_IDS), self.files.chunks(PART_IDS));
+        let mut roots = self.roots.chunks(PART_IDS);
+        let mut files = self.files.chunks(PART_IDS);
         let record = |index| {
             let part = Self {
                 subject: self.subject.clone(),
@@ -154,7 +155,8 @@ mod tests {
             roots,
             files: (0..1200).map(blob).collect(),
         };
-        let (mut table, signer) = (Table::default(), signer());
+        let mut table = Table::default();
+        let signer = signer();
         for (key, part) in purge.split(7).into_iter().rev() {
             assert!(Purge::assemble(&table, |_| true).is_empty());
             table.insert(table.sign([0; 32], key, Some(part), &signer, 1000).expect("within the limits"));

@@ -187,7 +187,8 @@ impl Journal {
     pub(super) fn insert(&mut self, record: &Arc<Hashed>) {
         self.latest = self.latest.max(Some(record.timestamp));
         self.toggle_digest(record);
-        let (node, shared) = (record.timestamp.node, Arc::clone(record));
+        let node = record.timestamp.node;
+        let shared = Arc::clone(record);
         match &record.body {
             Body::Key(key, KeyState::Object(..)) => {
                 *self.writers.entry(node).or_default() += 1;

@@ -94,7 +94,9 @@ fn tombstones_expire_unless_they_hide_something() {
 #[test]
 fn anti_entropy_pages_through_the_missing_records() {
     let records = (0..3000).map(|index| record(1, object(&format!("/{index}"))));
-    let (source, mut target, mut sent) = (merged(records.clone()), merged(records.step_by(3)), 0);
+    let source = merged(records.clone());
+    let mut target = merged(records.step_by(3));
+    let mut sent = 0;
     for bucket in target.differing(source.buckets()) {
         let mut next = Some(bucket);
         while let Some(from) = next {
@@ -118,7 +120,8 @@ proptest! {
             4 => Body::Key(format!("/{value}"), KeyState::Inherited),
             _ => object(&format!("/{value}")),
         }));
-        let (forward, backward) = (merged(records.clone()), merged(records.clone().rev().chain(records)));
+        let forward = merged(records.clone());
+        let backward = merged(records.clone().rev().chain(records));
         prop_assert_eq!(format!("{forward:?}"), format!("{backward:?}"));
     }
 }

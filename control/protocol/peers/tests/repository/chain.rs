@@ -59,7 +59,8 @@ fn a_log_is_walked_back_to_the_local_position() {
 #[test]
 fn diverged_updates_are_undone_one_by_one() {
     let common = log(&[], 3, 5, ONE);
-    let (mine, theirs) = (log(&common, 4, 5, ONE), log(&common, 2, 6, TWO));
+    let mine = log(&common, 4, 5, ONE);
+    let theirs = log(&common, 2, 6, TWO);
     let mut known = mine.last().map(VerifiedUpdate::position);
     let mut undone = 0;
     let chain = loop {
@@ -78,7 +79,8 @@ fn diverged_updates_are_undone_one_by_one() {
 #[test]
 fn wrong_signers_and_foreign_updates_are_rejected() {
     let links = log(&[], 6, 5, ONE);
-    let (old, head) = (&links[2], &links[5]);
+    let old = &links[2];
+    let head = &links[5];
     let replayed = begin(old, ONE, 5, Some(6)).expect_err("an old update");
     assert_eq!(replayed, ChainError::Replayed { found: 3, known: 6 });
     assert!(matches!(begin(head, TWO, 5, None), Err(ChainError::Signer { signer: ONE, epoch: 5, .. })));

@@ -21,7 +21,8 @@ fn check_golden(name: &str, made: &[u8]) {
 
 #[test]
 fn golden_update_and_snapshot() {
-    let (update, snapshot) = (sample::update(3), sample::snapshot());
+    let update = sample::update(3);
+    let snapshot = sample::snapshot();
     check_golden("update.v2", &update.encode());
     check_golden("snapshot.v2", &snapshot.encode());
     assert_eq!(Update::decode(&update.encode()), Ok(update));

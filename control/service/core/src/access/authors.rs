@@ -137,7 +137,8 @@ impl Authors {
 
     /// Returns the reachable members that know authors: the voters, and the others.
     fn members(&self) -> [Vec<NodeId>; 2] {
-        let (voters, members) = (self.names.voters(), self.cluster.downloading_members());
+        let voters = self.names.voters();
+        let members = self.cluster.downloading_members();
         <(Vec<_>, Vec<_>)>::into(
             members.into_iter().map(|(node, _)| node).partition(|node| voters.contains(node)),
         )
@@ -147,8 +148,8 @@ impl Authors {
     #[boxed]
     pub async fn of(&self, name: &RefName, versions: &[Value]) -> BTreeMap<u64, Vec<String>> {
         let mut authors = BTreeSet::from_iter(self.local(name));
-        let (request, mut attributed) =
-            (PeerRequest::Access(AccessRequest::Authors(name.clone())), BTreeMap::new());
+        let request = PeerRequest::Access(AccessRequest::Authors(name.clone()));
+        let mut attributed = BTreeMap::new();
         for members in self.members() {
             for (_, reply) in self.cluster.request_each(members, &request).await {
                 if let Ok(PeerResponse::Access(AccessResponse::Authors(others))) = reply {
@@ -198,7 +199,8 @@ impl Authors {
         };
         self.velod.metadata_put_all(TABLE, changes).await;
         for authors in unsent.chunks(MAX_AUTHORS) {
-            let ([voters, _], request) = (self.members(), AccessRequest::PushAuthors(authors.to_vec()));
+            let [voters, _] = self.members();
+            let request = AccessRequest::PushAuthors(authors.to_vec());
             self.cluster.request_each(voters, &PeerRequest::Access(request)).await;
         }
     }

@@ -37,7 +37,8 @@ fn listed_versions(
     versions: BTreeMap<String, Version>,
     has_pin: impl Fn(&str) -> bool,
 ) -> Vec<Option<(String, u64)>> {
-    let (mut listed, mut earlier) = (Vec::new(), None);
+    let mut listed = Vec::new();
+    let mut earlier = None;
     for (name, Version { number, is_current }) in versions {
         if is_current || has_pin(&name) {
             listed.push(Some((name, number)));

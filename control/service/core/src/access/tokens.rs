@@ -108,7 +108,8 @@ impl Tokens {
 
     /// Returns all tokens.
     pub fn list(&self) -> Vec<(TokenId, Token, Validity)> {
-        let (table, now_ms) = (self.table.lock(), now_ms());
+        let table = self.table.lock();
+        let now_ms = now_ms();
         table.iter().map(|(id, token, _)| (*id, token.clone(), token.validity(&table, now_ms))).collect()
     }
 

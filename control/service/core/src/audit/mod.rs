@@ -219,7 +219,8 @@ mod tests {
 
     #[test]
     fn refusals_stay_bounded_and_displace_no_change() {
-        let (dir, size) = (tempfile::tempdir().expect("a directory"), velo_config::Bytes(1 << 20));
+        let dir = tempfile::tempdir().expect("a directory");
+        let size = velo_config::Bytes(1 << 20);
         let audit = Audit::new(dir.path().into(), "n".into(), velo_config::Audit { size, reads: false });
         let secret = Secret::from_bytes([7; 32]).reveal();
         audit.record(Kind::Change, Event { request: format!("PUT /a\n{secret}"), ..Event::default() });

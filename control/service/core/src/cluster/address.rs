@@ -154,7 +154,8 @@ fn select(
             .find(|ip| ip.is_ipv4() || gossip.is_ipv6());
         gossip.set_ip(ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
-    let (mut addresses, mut seen) = (if configured.is_empty() { own } else { configured }, HashSet::new());
+    let mut addresses = if configured.is_empty() { own } else { configured };
+    let mut seen = HashSet::new();
     addresses.retain(|address| seen.insert(*address));
     addresses.truncate(MAX_ADDRESSES);
     Advertised { addresses, gossip, joined: host.joined }
@@ -193,7 +194,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_join_address_on_loopback_does_not_hide_the_first_node() {
-        let (dir, mut config) = (tempfile::tempdir().expect("a directory"), Config::default());
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut config = Config::default();
         config.node.data_dir = dir.path().to_owned();
         std::fs::create_dir(config.paths().identity_dir()).expect("created");
         std::fs::write(config.paths().join_addresses(), "127.0.1.1:7440\n").expect("written");

@@ -136,8 +136,8 @@ impl Admission {
         payload: &[u8],
     ) -> Result<Vec<u8>, Failure> {
         let request = parse_request(payload)?;
-        let (is_join, forwarded) =
-            (request.version == JOIN_VERSION, PeerRequest::Admit(address, payload.to_vec()));
+        let is_join = request.version == JOIN_VERSION;
+        let forwarded = PeerRequest::Admit(address, payload.to_vec());
         let response = match self.authority() {
             None => self.forward(&forwarded, self.authority_holders()).await.map_err(|refusal| {
                 refusal.unwrap_or_else(|| {
@@ -230,7 +230,8 @@ impl Admission {
             Ok((node, _)) => (Kind::Change, "ok", format!("node {node}")),
             Err(error) => (Kind::Refusal, "denied", error.to_string()),
         };
-        let (request, detail) = ("join".to_owned(), Some(detail));
+        let request = "join".to_owned();
+        let detail = Some(detail);
         let event = Event {
             address: Some(address.ip()),
             port: "cluster",

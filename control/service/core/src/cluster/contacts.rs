@@ -46,7 +46,8 @@ impl Contacts {
     /// Adds the contacts to a member list. An address that the member advertises comes first. Any other comes
     /// last, because it may be a proxy that content should bypass.
     pub(super) fn add_to(&self, members: &mut Vec<Member>) {
-        let (mut entries, mut additional) = (self.0.lock(), Vec::new());
+        let mut entries = self.0.lock();
+        let mut additional = Vec::new();
         for entry in entries.values_mut() {
             let Ok((node, address)) = entry.contact else { continue };
             match members.iter_mut().find(|member| member.node == node) {
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_proxy_stays_listed_but_a_withdrawn_address_does_not() {
-        let (contacts, node) = (Contacts::default(), NodeId::from_bytes([1; 32]));
+        let contacts = Contacts::default();
+        let node = NodeId::from_bytes([1; 32]);
         let [other, joined, proxy] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         for address in [joined, proxy] {
             contacts.set(&address.to_string().parse().expect("an address"), Ok((node, address)));

@@ -148,7 +148,9 @@ impl DuplicateProber {
     }
 
     fn encode_probe(&self, nonce: [u8; 16]) -> Vec<u8> {
-        let (cluster, process, gossip) = (self.identity.cluster, self.process(), self.gossip);
+        let cluster = self.identity.cluster;
+        let process = self.process();
+        let gossip = self.gossip;
         encode_datagram(&self.identity.signer.sign(&Probe { cluster, nonce, process, gossip }))
     }
 
@@ -230,13 +232,15 @@ mod tests {
         assert_eq!(original.probe(copy.gossip).await, Some(Duplicate { gossip: copy.gossip, older: false }));
         assert!(original.is_local_address(original.gossip) && !copy.is_local_address(original.gossip));
         let twin = process(&identity, copy.started).await;
-        let (one, other) = (twin.probe(copy.gossip).await, copy.probe(twin.gossip).await);
+        let one = twin.probe(copy.gossip).await;
+        let other = copy.probe(twin.gossip).await;
         assert_ne!(one.expect("found").older, other.expect("found").older, "exactly one process yields");
     }
 
     #[tokio::test]
     async fn other_nodes_and_closed_ports_are_not_duplicates() {
-        let (local, other) = (identity(), identity());
+        let local = identity();
+        let other = identity();
         let copy = process(&local, Instant::now()).await;
         let outsider = process(&other, Instant::now()).await;
         assert!(outsider.respond(&copy.encode_probe([1; 16])).is_none(), "another node listens there now");

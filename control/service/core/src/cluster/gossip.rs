@@ -343,8 +343,9 @@ mod tests {
     #[tokio::test]
     async fn gossip_delivers_joins_records_and_departures() {
         let authority = signer();
-        let (mut a, mut b, c) =
-            (node(&authority, 1).await, node(&authority, 1).await, node(&authority, 1).await);
+        let mut a = node(&authority, 1).await;
+        let mut b = node(&authority, 1).await;
+        let c = node(&authority, 1).await;
         b.gossip.announce(vec![(a.signer.public(), a.address)]).await;
         c.gossip.announce(vec![(a.signer.public(), a.address)]).await;
         let c_node = c.signer.public();

@@ -64,7 +64,8 @@ impl Admission {
         let epoch = velo_authority::next_epoch(self.cluster.keyring.lock().epoch(), now_ms());
         let revoked_nodes: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
         let key = authority.gossip_key(epoch, &revoked_nodes, list.serial);
-        let (list, key) = (authority.signer().sign(&list), authority.signer().sign(&key));
+        let list = authority.signer().sign(&list);
+        let key = authority.signer().sign(&key);
         // The list precedes the key everywhere, so that no member passes the new key to the revoked node.
         if !self.cluster.apply_revocations_locked(&guard, &list).await.map_err(failed)? {
             return Err(failed("this node already has a newer revocation list; try again".to_owned()));

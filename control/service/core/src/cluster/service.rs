@@ -169,7 +169,9 @@ impl Cluster {
         metrics: Arc<Metrics>,
     ) -> Result<(Arc<Self>, Refs), StartError> {
         let identity = Identity::load(files.data_dir())?;
-        let (node, id, authority_key) = (identity.node, identity.cluster, identity.authority);
+        let node = identity.node;
+        let id = identity.cluster;
+        let authority_key = identity.authority;
         let revocations = Revocations::load(&files, id, authority_key)?;
         if revocations.contains(&node) {
             return Err(StartError::Revoked(node));
@@ -375,7 +377,8 @@ impl Cluster {
 
     /// Returns the other reachable members, each with its zone.
     pub fn downloading_members(&self) -> Vec<(NodeId, String)> {
-        let (nodes, roster) = (self.reachable_members(), self.roster());
+        let nodes = self.reachable_members();
+        let roster = self.roster();
         let records = nodes.into_iter().filter_map(|node| Some((node, &roster.get(&node)?.member.record)));
         records.map(|(node, record)| (node, record.zone.clone())).collect()
     }

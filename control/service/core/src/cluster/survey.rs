@@ -53,7 +53,8 @@ pub async fn survey_zones(cluster: &Cluster) -> NetworkView {
     let reports = join_all(sources.into_iter().map(survey)).await;
     let roster = cluster.roster();
     let view = |(source, target, report): (NodeId, NodeId, PathReport)| {
-        let (from, to) = (&roster.get(&source)?.member.record, &roster.get(&target)?.member.record);
+        let from = &roster.get(&source)?.member.record;
+        let to = &roster.get(&target)?.member.record;
         Some(NetworkPathView {
             from: from.name.clone(),
             from_zone: from.zone.clone(),
@@ -73,7 +74,8 @@ fn sample(cluster: &Cluster) -> (Vec<NodeId>, Vec<NodeId>) {
     let mut members: Vec<_> = roster.iter().filter(|entry| cluster.is_active(entry)).collect();
     members
         .sort_by_key(|entry| (entry.member.node() != cluster.node, !roster.is_alive(&entry.member.node())));
-    let (mut zone_sizes, mut ranked) = (BTreeMap::<&str, usize>::new(), Vec::new());
+    let mut zone_sizes = BTreeMap::<&str, usize>::new();
+    let mut ranked = Vec::new();
     for entry in members {
         let size = zone_sizes.entry(&entry.member.record.zone).or_default();
         ranked.push((*size, entry.member.node()));
@@ -130,9 +132,12 @@ async fn largest_packet(cluster: &Cluster, node: NodeId) -> Option<u16> {
     let address = cluster.roster().get(&node)?.member.record.gossip;
     let socket = probing_socket(address).await.ok()?;
     let header_bytes = if address.is_ipv4() { 28 } else { 48 };
-    let (mut largest, mut idle_rounds, mut buffer) = (None, 0, [0; 256]);
+    let mut largest = None;
+    let mut idle_rounds = 0;
+    let mut buffer = [0; 256];
     for _ in 0..MAX_ROUNDS {
-        let (before, mut largest_sent) = (largest, None);
+        let before = largest;
+        let mut largest_sent = None;
         for size in next_sizes(largest) {
             let echo = Echo { target: node, sequence: size.into(), kind: EchoKind::Request(None) };
             let datagram = echo.seal(&cluster.keyring.lock(), usize::from(size - header_bytes))?;

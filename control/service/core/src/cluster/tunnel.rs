@@ -186,7 +186,8 @@ impl Tunnel {
     /// Returns the members with which this node keeps a session.
     fn needed_sessions(&self) -> Vec<Recipient> {
         let roster = self.peers.roster.lock();
-        let (mut needed, mut zones) = (Vec::new(), BTreeMap::<&str, (Vec<NodeId>, usize)>::new());
+        let mut needed = Vec::new();
+        let mut zones = BTreeMap::<&str, (Vec<NodeId>, usize)>::new();
         for entry in roster.iter().filter(|entry| self.is_live_peer(entry)) {
             let node = entry.member.node();
             let (open, count) =

@@ -20,7 +20,8 @@ impl Cluster {
     /// Verifies and merges member records. Returns whether each was new.
     #[boxed]
     pub async fn apply_members(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
-        let (mut results, mut new_members) = (Vec::with_capacity(signed.len()), Vec::new());
+        let mut results = Vec::with_capacity(signed.len());
+        let mut new_members = Vec::new();
         for signed in signed {
             results.push(match CheckedMember::check(signed, &self.id) {
                 Ok(member) => {
@@ -201,7 +202,8 @@ impl Cluster {
             MergeOutcome::Newer | MergeOutcome::Diverged => {}
         }
         updated.store(&self.paths).map_err(|error| error.to_string())?;
-        let (serial, nodes) = (updated.serial(), updated.nodes());
+        let serial = updated.serial();
+        let nodes = updated.nodes();
         *self.revocations() = updated;
         tracing::warn!(serial, revoked = nodes.len(), "the revocation list has changed");
         for node in &nodes {

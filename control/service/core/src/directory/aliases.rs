@@ -105,7 +105,8 @@ impl Aliases {
     /// aliases whose blobs are gone. A small blob is announced only by its aliases, so that an entry takes one key of the index.
     pub(super) fn keys(&mut self, mut blobs: Vec<Listed>, started: u64) -> Vec<Key> {
         blobs.sort_unstable();
-        let (mut is_hidden, mut lost) = (vec![false; blobs.len()], Vec::new());
+        let mut is_hidden = vec![false; blobs.len()];
+        let mut lost = Vec::new();
         for (alias, (blob, used)) in &self.entries {
             match blobs.binary_search_by_key(blob, |(blob, _)| *blob) {
                 Ok(index) => is_hidden[index] = blobs[index].1,
@@ -146,7 +147,8 @@ mod tests {
 
     #[test]
     fn an_alias_survives_the_listings_that_begin_before_its_blob_is_stored() {
-        let (mut aliases, alias) = (Aliases::default(), Alias::of("copy"));
+        let mut aliases = Aliases::default();
+        let alias = Alias::of("copy");
         aliases.begin_write(alias);
         aliases.insert(alias, BlobId::of(b"copy"));
         let started = aliases.clock();

@@ -154,7 +154,9 @@ impl Search {
         let keys: Vec<Key> = self.ids.iter().map(Key::of).collect();
         let local_lists = directory.lookup_local(directory.node, &keys, self.pulling(), self.limit());
         let mut lookup = directory.lookup(&keys);
-        let (mut requests, mut located, mut has_broadcast) = (Requests::new(), HashSet::new(), false);
+        let mut requests = Requests::new();
+        let mut located = HashSet::new();
+        let mut has_broadcast = false;
         self.query_listed(&mut requests, &keys, &local_lists);
         loop {
             if requests.is_empty() || self.pulling() {
@@ -223,7 +225,8 @@ impl Search {
     }
 
     fn query_index(&self, node: NodeId, keys: Vec<Key>) -> BoxFuture<'static, Outcome> {
-        let (directory, pulling) = (Arc::clone(&self.directory), self.pulling());
+        let directory = Arc::clone(&self.directory);
+        let pulling = self.pulling();
         let max = u16::try_from(self.limit()).unwrap_or(u16::MAX);
         Box::pin(async move {
             let request = PeerRequest::Find { keys: keys.clone(), pulling, limit: max };
@@ -257,7 +260,9 @@ impl Search {
         if self.purpose == Purpose::RenewPull {
             return requests.push(Box::pin(std::future::ready(Outcome::Holdings((node, None)))));
         }
-        let (directory, ids, pulling) = (Arc::clone(&self.directory), Arc::clone(&self.ids), self.pulling());
+        let directory = Arc::clone(&self.directory);
+        let ids = Arc::clone(&self.ids);
+        let pulling = self.pulling();
         let permits = Arc::clone(&self.permits);
         requests.push(Box::pin(async move {
             let _permit = permits.acquire().await;

@@ -197,8 +197,8 @@ impl DirectoryService {
 
     async fn list_holdings(self: &Arc<Self>) -> Result<(), VelodError> {
         let started = self.aliases.lock().clock();
-        let (blobs, this) =
-            (self.velod.list_with(|blob, stat| aliases::listed(blob, &stat)).await?, Arc::clone(self));
+        let blobs = self.velod.list_with(|blob, stat| aliases::listed(blob, &stat)).await?;
+        let this = Arc::clone(self);
         joined(velo_runtime::spawn_blocking(move || {
             let mut aliases = this.aliases.lock();
             let keys = aliases.keys(blobs, started);

@@ -115,7 +115,8 @@ impl Sweeper {
     }
 
     async fn request(&self, host: NodeId, ids: &[BlobId], max_age: Duration) -> Option<Vec<NodeId>> {
-        let (peers, started) = (self.cluster.peers(), Instant::now());
+        let peers = self.cluster.peers();
+        let started = Instant::now();
         while started.elapsed() < CALL_TIMEOUT {
             let max_age_ms = (max_age + started.elapsed()).as_millis() as u64;
             match peers
@@ -152,7 +153,8 @@ impl Sweeper {
 
     async fn run(self: Arc<Self>) {
         loop {
-            let (ids, started) = (self.state.lock().next_batch(), Instant::now());
+            let ids = self.state.lock().next_batch();
+            let started = Instant::now();
             if ids.is_empty() {
                 return;
             }

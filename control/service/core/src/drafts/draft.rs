@@ -126,7 +126,9 @@ impl Draft {
             reserved: PieceRanges::new(),
             has_reserved_all: false,
         };
-        let (is_sink, is_clean, has_ended) = (opened.is_sink, opened.is_clean, RwLock::new(false));
+        let is_sink = opened.is_sink;
+        let is_clean = opened.is_clean;
+        let has_ended = RwLock::new(false);
         Ok(Arc::new(Self {
             link: link.into(),
             has_ended,
@@ -199,7 +201,8 @@ impl Draft {
     }
 
     fn write(&self, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
-        let (value, offset) = (chaining_value(index, bytes), index * PIECE_BYTES);
+        let value = chaining_value(index, bytes);
+        let offset = index * PIECE_BYTES;
         let has_ended = self.has_ended.read();
         {
             let mut state = self.state.lock();
@@ -306,7 +309,8 @@ impl Draft {
         self: &Arc<Self>,
         index: u64,
     ) -> Result<Option<(Vec<u8>, ChainingValue)>, VelodError> {
-        let (this, mut bytes) = (Arc::clone(self), Vec::new());
+        let this = Arc::clone(self);
+        let mut bytes = Vec::new();
         blocking(move || Ok(this.read_into(index, &mut bytes)?.map(|value| (bytes, value)))).await
     }
 

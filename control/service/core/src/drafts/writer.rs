@@ -93,7 +93,8 @@ impl Arrivals {
         let Some(buffer) = self.incomplete.lock().get(&(range.start / PIECE_BYTES)).cloned() else {
             return Vec::new();
         };
-        let (bytes, start) = (buffer.lock(), (range.start % PIECE_BYTES) as usize);
+        let bytes = buffer.lock();
+        let start = (range.start % PIECE_BYTES) as usize;
         let end =
             (start + (range.end - range.start).min(PIECE_BYTES) as usize).min(bytes.len().saturating_sub(1));
         bytes.get(start..end).filter(|_| bytes.len() >= min_bytes).unwrap_or_default().to_vec()
@@ -235,7 +236,8 @@ impl Written {
     pub async fn commit(self, velod: &Velod) -> Result<SizedBlob, VelodError> {
         match self {
             Self::Memory(content) => {
-                let (blob, size_bytes) = (BlobId::of(&content), content.len() as u64);
+                let blob = BlobId::of(&content);
+                let size_bytes = content.len() as u64;
                 velod.ingest_bytes(blob, content).await.map(|_| SizedBlob { blob, size_bytes })
             }
             Self::Draft(draft, size_bytes) => draft.commit(size_bytes).await,
@@ -253,7 +255,9 @@ pub async fn write_in_order(
     mut chunks: Chunks,
 ) -> Result<Written, DraftError> {
     let wrong_size = || DraftError::from(RemoteError::Damaged(file.url.to_owned()));
-    let (mut filler, mut draft, mut is_full) = (Filler::new(arrivals, 0), None, false);
+    let mut filler = Filler::new(arrivals, 0);
+    let mut draft = None;
+    let mut is_full = false;
     while let Some(chunk) = chunks.try_next().await? {
         if file.size_bytes.is_some_and(|size| filler.position() + chunk.len() as u64 > size) {
             return Err(wrong_size());

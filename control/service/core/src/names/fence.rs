@@ -37,7 +37,8 @@ impl Fence {
         replica: &Replica,
         refs: &Mutex<Refs>,
     ) -> Result<RefState, ChangeError> {
-        let (name, started) = (&change.name, Instant::now());
+        let name = &change.name;
+        let started = Instant::now();
         let key = self.etcd.key(&format!("names/{name}"));
         let unknown = || ChangeError::from_write(name, WriteError::Unknown);
         let mut attempt: Option<RefState> = None;

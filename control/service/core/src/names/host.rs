@@ -169,7 +169,8 @@ impl Host for NodeHost {
         request: Message<Request>,
         timeout: Duration,
     ) -> Result<Message<Response>, CallError> {
-        let (peers, request) = (self.peers.clone(), PeerRequest::Paxos(Box::new(request.into_signed())));
+        let peers = self.peers.clone();
+        let request = PeerRequest::Paxos(Box::new(request.into_signed()));
         // Dropping a request would close its connection to velod.
         let reply = velo_runtime::spawn(async move { peers.request(node, &request, timeout).await });
         match reply.await.map_err(|error| CallError::Failed(error.to_string()))? {

@@ -70,7 +70,8 @@ impl Names {
         config: velo_config::Names,
         etcd: Option<EtcdClient>,
     ) -> Result<Self, VelodError> {
-        let (refs, changed) = (Arc::new(Mutex::new(refs)), Arc::new(Notify::new()));
+        let refs = Arc::new(Mutex::new(refs));
+        let changed = Arc::new(Notify::new());
         let stored = Arc::clone(&refs);
         cluster.keep_signers(move |signers| signers.extend(stored.lock().writers()));
         let host = Arc::new(NodeHost::new(Arc::clone(&cluster), Arc::clone(&changed)));

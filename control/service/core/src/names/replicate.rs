@@ -72,7 +72,8 @@ impl Names {
     pub async fn synchronise(&self, node: NodeId) -> Result<(), PeerError> {
         self.host.knows_members.send_replace(true);
         // An exchange outlives a caller that times out, so the lock keeps exchanges from piling up.
-        let (guard, replica) = (self.sync_locks.lock(&node.to_hex()).await, Arc::clone(&self.replica));
+        let guard = self.sync_locks.lock(&node.to_hex()).await;
+        let replica = Arc::clone(&self.replica);
         run_to_completion(async move {
             let _guard = guard;
             velo_paxos::synchronise(&replica, node).await
@@ -85,7 +86,8 @@ impl Names {
     /// its failure.
     #[boxed]
     pub async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
-        let (cluster, count) = (self.cluster.id, signed.len());
+        let cluster = self.cluster.id;
+        let count = signed.len();
         // Verifying a thousand signatures would block the runtime for too long.
         let checked = velo_runtime::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
         let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);

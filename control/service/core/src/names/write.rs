@@ -151,7 +151,8 @@ impl Names {
         epoch: Option<u64>,
     ) -> Result<(), ChangeError> {
         drop(self.change_gate.read().await);
-        let (this, change) = (Arc::clone(self), change.clone());
+        let this = Arc::clone(self);
+        let change = change.clone();
         let takeover = async move {
             this.write_internal(&change, |refs, signer| {
                 refs.prepare_takeover(&change, signer, now_ms(), epoch)

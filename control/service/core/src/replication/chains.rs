@@ -78,7 +78,8 @@ impl Replication {
     /// Republishes the deltas of pinned versions when their names are deleted. The member that deletes a name
     /// does not know which versions other members have pinned.
     pub(crate) async fn publish_loop(self: Arc<Self>) {
-        let (mut last_digest, mut missing_before) = (None, HashMap::new());
+        let mut last_digest = None;
+        let mut missing_before = HashMap::new();
         loop {
             tokio::time::sleep(PUBLISH_INTERVAL).await;
             let digest = Some(self.names.refs().digest(now_ms()));
@@ -124,7 +125,8 @@ impl Replication {
             .filter(|state| !is_internal(state.current.record.name.as_str()))
             .filter_map(|state| Some(state.current.id()?.blob))
             .collect();
-        let (mut converted, mut unconverted) = (HashSet::new(), HashSet::new());
+        let mut converted = HashSet::new();
+        let mut unconverted = HashSet::new();
         for link in links {
             converted.insert(link.delta);
             // Unnamed versions from a watch are only cached, so they need no pin.

@@ -144,7 +144,8 @@ mod tests {
     /// Simulates an hour of failed attempts. Returns the schedule and the time of the last attempt.
     fn fail_for_an_hour(conditions: &Conditions) -> (RetrySchedule, Instant) {
         let start = Instant::now();
-        let (mut attempts, mut count) = (RetrySchedule::new(start), 0);
+        let mut attempts = RetrySchedule::new(start);
+        let mut count = 0;
         for now in (1..=1200).map(|tick| start + CHECK_INTERVAL * tick) {
             if attempts.is_due(now, conditions) {
                 attempts.record_attempt(now, conditions.clone());
@@ -167,7 +168,8 @@ mod tests {
     #[test]
     fn a_returning_member_shortens_the_backoff_once() {
         let (mut attempts, last_attempt) = fail_for_an_hour(&conditions_with(100, &[1, 2]));
-        let (now, both) = (last_attempt + BACKOFF_AFTER_CHANGE, conditions_with(100, &[1, 2]));
+        let now = last_attempt + BACKOFF_AFTER_CHANGE;
+        let both = conditions_with(100, &[1, 2]);
         assert!(!attempts.is_due(now, &conditions_with(100, &[1])));
         assert!(attempts.is_due(now, &both));
         attempts.record_attempt(now, both.clone());

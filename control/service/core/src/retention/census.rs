@@ -119,7 +119,8 @@ impl Census {
         ids: Vec<ObjectId>,
         valid_ms: u32,
     ) -> Result<(), VelodError> {
-        let (mut last_copies, velod) = (self.last_copies.lock().await, self.cluster.peers().velod);
+        let mut last_copies = self.last_copies.lock().await;
+        let velod = self.cluster.peers().velod;
         let files = match last_copies.take().filter(|known| known.ids == ids) {
             Some(known) => known.files,
             None => {
@@ -153,7 +154,8 @@ impl Census {
 
     /// Counts whenever this node is the auditor and a count is due. Never returns.
     pub(super) async fn census_loop(&self) {
-        let (mut audit, mut auditor) = (Audit::default(), self.auditor());
+        let mut audit = Audit::default();
+        let mut auditor = self.auditor();
         loop {
             velo_runtime::tick(TICK).await;
             if self.last_copies.lock().await.take_if(|known| known.valid_until < Instant::now()).is_some() {
@@ -199,7 +201,8 @@ impl Census {
                 last_copies.entry(holder).or_default().push(*id);
             }
         }
-        let (mut shortage, previous) = (Shortage::default(), std::mem::take(&mut audit.suspects));
+        let mut shortage = Shortage::default();
+        let previous = std::mem::take(&mut audit.suspects);
         for ((name, id), required) in names.iter().zip(required) {
             let is_lost = !counts[id].has_source();
             let suspect = (name.clone(), *id, is_lost);

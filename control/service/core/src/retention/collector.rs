@@ -130,7 +130,8 @@ impl Collector {
         for batch in partial.chunks(MAX_IDS) {
             arriving.extend(self.velod.held(batch.to_vec()).await?);
         }
-        let (left, mut removable) = (&mut pruned.left, HashSet::new());
+        let left = &mut pruned.left;
+        let mut removable = HashSet::new();
         for (blob, file) in inventory.files.iter().filter(|(_, file)| !file.is_in_place) {
             let is_only_old = file.root_reason() == Some(Reason::OldVersion);
             if is_only_old && !request.old_versions {

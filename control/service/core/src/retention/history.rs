@@ -53,7 +53,8 @@ pub struct History {
 
 impl History {
     pub(super) async fn open(cluster: Arc<Cluster>, names: &Arc<Names>) -> Result<Self, VelodError> {
-        let (velod, mut archive) = (cluster.peers().velod, BTreeMap::<RefName, BTreeMap<u64, Value>>::new());
+        let velod = cluster.peers().velod;
+        let mut archive = BTreeMap::<RefName, BTreeMap<u64, Value>>::new();
         for (_, bytes) in velod.metadata_scan(TABLE).await? {
             if let Ok((name, value)) = postcard::from_bytes::<(RefName, Value)>(&bytes) {
                 archive.entry(name).or_default().insert(value.version, value);
@@ -208,7 +209,8 @@ impl History {
         {
             return Ok(local);
         }
-        let (members, oldest) = (self.cluster.downloading_members(), local[HISTORY - 1].version);
+        let members = self.cluster.downloading_members();
+        let oldest = local[HISTORY - 1].version;
         let request = PeerRequest::Retention(RetentionRequest::History(name.clone()));
         let mut all = BTreeMap::new();
         for (_, reply) in
@@ -302,7 +304,8 @@ impl History {
         };
         let archived =
             self.archive.lock().iter().filter(|(name, _)| is_selected(name)).flat_map(ids).collect();
-        let (present, mut changes) = (self.present(archived).await?, Vec::new());
+        let present = self.present(archived).await?;
+        let mut changes = Vec::new();
         self.archive.lock().retain(|name, versions| {
             let is_absent =
                 |value: &Value| is_selected(name) && !value.id.is_some_and(|id| present.contains(&id));

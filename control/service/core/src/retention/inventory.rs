@@ -185,10 +185,12 @@ impl Inventory {
                 || roots.contains_key(id)
                 || producing.contains_key(&id.blob)
         };
-        let (mut labels, mut urls) = (labels(history, is_local), urls(velod, is_local).await?);
+        let mut labels = labels(history, is_local);
+        let mut urls = urls(velod, is_local).await?;
         let ids: HashSet<ObjectId> = roots.keys().chain(labels.keys()).chain(urls.keys()).copied().collect();
         for id in ids {
-            let (root, label) = (roots.get(&id), labels.remove(&id));
+            let root = roots.get(&id);
+            let label = labels.remove(&id);
             let standing = label.as_ref().map(|label| label.standing);
             let is_named = standing.is_some_and(|standing| standing <= Standing::Retained);
             let claims = claims.remove(&id).unwrap_or_default();
@@ -421,7 +423,8 @@ fn visit_versions(
         history.names().iter().filter(|name| !name.as_str().starts_with(DELTAS) || is_package(name.as_str()))
     {
         let values = history.local(name);
-        let (current, mut retained) = (values.first().and_then(|value| value.id), None);
+        let current = values.first().and_then(|value| value.id);
+        let mut retained = None;
         for (id, version) in
             values.iter().filter_map(|value| Some((value.id.filter(&is_selected)?, value.version)))
         {

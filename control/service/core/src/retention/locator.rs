@@ -76,7 +76,8 @@ impl Locator {
     pub async fn holders(&self, wanted: &BTreeMap<ObjectId, usize>) -> HashMap<ObjectId, Holders> {
         let mut holders = HashMap::new();
         for ids in Vec::from_iter(wanted.keys().copied()).chunks(MAX_POLICY_IDS) {
-            let (mut searches, mut members) = (HashMap::new(), self.cluster.reachable_members());
+            let mut searches = HashMap::new();
+            let mut members = self.cluster.reachable_members();
             members.sort_unstable();
             let is_small = members.len() <= MAX_DIRECT;
             for (id, listed) in ids.iter().zip(self.replication.listed_holders(ids).await) {

@@ -114,8 +114,8 @@ impl Retention {
         data_dir: PathBuf,
     ) -> Result<Self, VelodError> {
         let history = Arc::new(History::open(Arc::clone(cluster), names).await?);
-        let (locator, origin) =
-            (Arc::new(Locator::new(Arc::clone(cluster), Arc::clone(replication))), &transfers.origin);
+        let locator = Arc::new(Locator::new(Arc::clone(cluster), Arc::clone(replication)));
+        let origin = &transfers.origin;
         let copies = Arc::new(Copies::new(
             Arc::clone(cluster),
             Arc::clone(replication),
@@ -166,7 +166,8 @@ impl Retention {
         with_items: bool,
         owners: &HashMap<BlobId, String>,
     ) -> Result<DiskUsage, VelodError> {
-        let (mut inventory, paths) = (self.collector.inventory().await?, self.paths.clone());
+        let mut inventory = self.collector.inventory().await?;
+        let paths = self.paths.clone();
         inventory.add_owners(owners);
         inventory.add_aliases(&self.history);
         inventory.add_use_times(&self.history.velod).await?;
@@ -177,7 +178,8 @@ impl Retention {
     /// Returns what fills the store of each reachable member.
     #[boxed]
     pub async fn cluster_usage(&self) -> Vec<MemberUsage> {
-        let (peers, request) = (&self.cluster.peers(), &PeerRequest::Retention(RetentionRequest::Usage));
+        let peers = &self.cluster.peers();
+        let request = &PeerRequest::Retention(RetentionRequest::Usage);
         let query = |node| async move {
             let reasons = if node == self.cluster.node {
                 self.collector.inventory().await.ok().as_ref().map(Inventory::bytes_by_reason)

@@ -331,7 +331,9 @@ impl AntiEntropy {
     /// Synchronises with the next partner every few seconds. The delay is shorter while this node has no
     /// gossip key, and `sync_wanted` ends it early. Never returns.
     pub(crate) async fn sync_loop(self: Arc<Self>) {
-        let (mut round, mut known_members, mut quick_rounds) = (0, 0, 0u32);
+        let mut round = 0;
+        let mut known_members = 0;
+        let mut quick_rounds = 0u32;
         loop {
             let lacks_gossip_key = self.cluster.keyring.lock().epoch().is_none();
             let mut nodes = self.cluster.reachable_members();
@@ -390,7 +392,9 @@ impl AntiEntropy {
         updates: Vec<SignedRecord>,
     ) -> Vec<Result<bool, String>> {
         let mut results: Vec<Result<bool, String>> = vec![Ok(false); updates.len()];
-        let (mut members, mut refs, mut policies) = (Vec::new(), Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut refs = Vec::new();
+        let mut policies = Vec::new();
         for (index, update) in updates.into_iter().enumerate() {
             match update {
                 SignedRecord::Revoked(signed) => {

@@ -29,7 +29,8 @@ const ADDRESSES_PER_ATTEMPT: usize = 4;
 /// Contacts the join addresses when they are new, and while members are lost. Never returns.
 pub(crate) async fn rejoin_loop(sync: Arc<AntiEntropy>) {
     let cluster = &sync.cluster;
-    let (mut last_attempt, mut attempts) = (Instant::now(), 0);
+    let mut last_attempt = Instant::now();
+    let mut attempts = 0;
     loop {
         let mut names = cluster.paths.read_join_addresses();
         cluster.contacts.retain(&names);

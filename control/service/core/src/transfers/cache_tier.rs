@@ -132,7 +132,8 @@ impl CacheTier {
 
     /// Writes the cacheable parts of a root that the cache lacks.
     pub(crate) async fn fill(&self, root: ObjectId) {
-        let (mut small, mut large) = (vec![root.blob], Vec::new());
+        let mut small = vec![root.blob];
+        let mut large = Vec::new();
         if root.kind == ObjectKind::Tree {
             let parts = self.cacheable_parts(root.blob).await;
             small.extend(parts.0);

@@ -90,9 +90,11 @@ impl Transfers {
         cache: Option<Arc<Cache>>,
     ) -> Self {
         let peers = cluster.peers();
-        let (velod, metrics) = (peers.velod, peers.metrics);
+        let velod = peers.velod;
+        let metrics = peers.metrics;
         let directory: Arc<dyn Holders> = Arc::new(directory);
-        let (pulls, origin) = (Arc::default(), origin.map(Arc::new));
+        let pulls = Arc::default();
+        let origin = origin.map(Arc::new);
         let sources = Arc::new(SourceFinder {
             velod: velod.clone(),
             metrics: Arc::clone(&metrics),
@@ -131,7 +133,8 @@ impl Transfers {
             }
         };
         self.pulls.register(job, &roots);
-        let (sources, delta_job) = (Arc::clone(&self.sources), self.delta_job(job, fetch.priority));
+        let sources = Arc::clone(&self.sources);
+        let delta_job = self.delta_job(job, fetch.priority);
         velo_runtime::spawn(async move {
             let started = if is_plain {
                 sources.start(&fetch, Some(job)).await.map(drop)

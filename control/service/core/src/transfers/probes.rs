@@ -26,7 +26,8 @@ impl Probes {
         blob: BlobId,
         accepts_partial: bool,
     ) -> Option<u64> {
-        let (mut responses, mut round) = (directory.search(&[blob], Purpose::Probe), Round::of(&[blob]));
+        let mut responses = directory.search(&[blob], Purpose::Probe);
+        let mut round = Round::of(&[blob]);
         let first = async {
             loop {
                 let (node, holdings) = responses.recv().await?;

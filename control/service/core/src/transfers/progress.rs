@@ -54,7 +54,8 @@ impl Progress {
         every: Duration,
     ) -> Result<Self, VelodError> {
         let every_ms = u32::try_from(every.as_millis()).unwrap_or(u32::MAX);
-        let (statuses, now) = (velod.watch(job, every_ms).await?, Instant::now());
+        let statuses = velod.watch(job, every_ms).await?;
+        let now = Instant::now();
         Ok(Self { velod, pulls, job, statuses, done_bytes: 0, last_progress: now, last_source: now })
     }
 

@@ -213,11 +213,13 @@ mod tests {
 
     #[test]
     fn the_origin_supplies_blobs_without_a_working_holder() {
-        let (table, part) = (BlobId::of(b"table"), BlobId::of(b"part"));
+        let table = BlobId::of(b"table");
+        let part = BlobId::of(b"part");
         let mut round = Round::of(&[table, part]);
         round.record(node(2), Some(&[holding(true, None), None]));
         let status = waiting(&[table, part]);
-        let (mut state, now) = (SearchState::new(), Instant::now());
+        let mut state = SearchState::new();
+        let now = Instant::now();
         state.update(&status, now);
         assert_eq!(
             state.origin_reads(node(1), &status, &round, now),
@@ -242,7 +244,8 @@ mod tests {
 
     #[test]
     fn a_running_origin_read_is_not_repeated_by_a_higher_ranked_node() {
-        let (blob, local_node) = (BlobId::of(b"x"), node(1));
+        let blob = BlobId::of(b"x");
+        let local_node = node(1);
         let other = (2..50).map(node).find(|other| elect_reader(&blob, local_node, [*other]) == local_node);
         let reads = [0, 1].map(|origin_bytes| {
             let mut round = Round::of(&[blob]);
@@ -259,7 +262,8 @@ mod tests {
         let other = (2..50).map(node).find(|other| elect_reader(&blob, local_node, [*other]) == *other);
         let other = other.expect("a higher-ranked node exists");
         let status = waiting(&[blob]);
-        let (mut state, mut now) = (SearchState::new(), Instant::now());
+        let mut state = SearchState::new();
+        let mut now = Instant::now();
         let mut step = |origin_bytes, now| {
             let mut round = Round::of(&[blob]);
             round.record(other, Some(&[holding(false, origin_bytes)]));

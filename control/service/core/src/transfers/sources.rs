@@ -51,7 +51,9 @@ impl SourceFinder {
     ) -> Result<JobId, VelodError> {
         let (mut round, mut responses) = self.look_up(&fetch.roots, fetch.parts()).await?;
         let (roots, sizes): (Vec<_>, Vec<_>) = fetch.roots.iter().copied().unzip();
-        let (this, tables_only, priority) = (Arc::clone(self), fetch.tables_only, fetch.priority);
+        let this = Arc::clone(self);
+        let tables_only = fetch.tables_only;
+        let priority = fetch.priority;
         let is_on_demand = matches!(fetch.destination, Destination::Pieces);
         // A started job needs sources even if the caller drops this future, so a task does the rest.
         let task = velo_runtime::spawn(async move {
@@ -80,7 +82,8 @@ impl SourceFinder {
     /// Finds sources for a registered job that is already running. Returns after the first round.
     pub(super) async fn adopt(self: Arc<Self>, job: JobId, roots: Vec<ObjectId>) {
         let ids: Vec<BlobId> = roots.iter().map(|root| root.blob).collect();
-        let (mut responses, mut round) = (self.directory.search(&ids, Purpose::Pull), Round::of(&ids));
+        let mut responses = self.directory.search(&ids, Purpose::Pull);
+        let mut round = Round::of(&ids);
         self.add_pullers(job, &ids).await;
         self.finish_round(job, &mut responses, &mut round).await;
         velo_runtime::spawn(self.run(job, round));
@@ -290,7 +293,8 @@ impl SourceFinder {
                 state.origin_task_blobs.retain(|id| origin.progress_if_readable(id).is_some());
                 state.origin_bytes_read = 0;
                 if !state.origin_task_blobs.is_empty() {
-                    let (this, reads) = (Arc::clone(self), state.origin_task_blobs.clone());
+                    let this = Arc::clone(self);
+                    let reads = state.origin_task_blobs.clone();
                     state.origin_task.spawn(scoped(async move {
                         match &this.origin {
                             Some(origin) => origin.fetch(&this.velod, &reads).await,

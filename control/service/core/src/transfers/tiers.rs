@@ -70,9 +70,11 @@ impl Transfers {
             },
         });
         let started = Instant::now();
-        let (mut responses, mut holders, mut unresponsive) =
-            (self.directory.search(&[id.blob], Purpose::List), BTreeSet::new(), 0);
-        let (mut first, mut partial) = (None, BTreeMap::new());
+        let mut responses = self.directory.search(&[id.blob], Purpose::List);
+        let mut holders = BTreeSet::new();
+        let mut unresponsive = 0;
+        let mut first = None;
+        let mut partial = BTreeMap::new();
         while let Some((node, holdings)) = responses.recv().await {
             unresponsive += usize::from(holdings.is_none());
             for holding in holdings.iter().flatten().flatten() {

@@ -36,7 +36,8 @@ impl<'a> PackWriter<'a> {
     /// Adds the next file.
     #[boxed]
     pub async fn add(&mut self, blob: BlobId, content: &[u8]) -> Result<(), VelodError> {
-        let (open, closed) = (&mut self.open, &mut self.closed);
+        let open = &mut self.open;
+        let closed = &mut self.closed;
         self.builder.push(blob, content, |step| pack_step(open, closed, step)).unwrap_or_default();
         self.store_closed().await
     }
@@ -53,7 +54,8 @@ impl<'a> PackWriter<'a> {
     /// Stores the last pack, and returns all.
     #[boxed]
     pub async fn finish(mut self) -> Result<Vec<SizedBlob>, VelodError> {
-        let (open, closed) = (&mut self.open, &mut self.closed);
+        let open = &mut self.open;
+        let closed = &mut self.closed;
         std::mem::take(&mut self.builder).finish(|step| pack_step(open, closed, step)).unwrap_or_default();
         self.store_closed().await?;
         Ok(self.stored)

@@ -228,7 +228,8 @@ impl Velod {
         extract: impl Fn(BlobId, BlobStat) -> T,
     ) -> Result<Vec<T>, VelodError> {
         const PAGE: u32 = 1000;
-        let (mut blobs, mut after) = (Vec::new(), None);
+        let mut blobs = Vec::new();
+        let mut after = None;
         loop {
             let request = Request::List { after, limit: PAGE };
             let page = expect!(self.request(request), "list", Response::List(list) => list)?;

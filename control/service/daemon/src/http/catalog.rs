@@ -46,8 +46,8 @@ async fn catalog(app: &App, total: usize, versions: Vec<(RefName, Value)>) -> Ca
 
 /// Lists the names that contain all words of the search. Those that lack copies are first.
 pub(super) async fn search(app: App, Input { query, .. }: Input<routes::SearchCatalog>) -> Json<Catalog> {
-    let (words, shortage) =
-        (query.search.to_lowercase().replace('*', " "), app.services.retention.census.shortage());
+    let words = query.search.to_lowercase().replace('*', " ");
+    let shortage = app.services.retention.census.shortage();
     let (total, versions) = {
         let refs = app.services.names.refs();
         let mut states = Vec::from_iter(refs.iter_live().filter(|state| {

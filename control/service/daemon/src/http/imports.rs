@@ -23,7 +23,8 @@ use crate::entitlements::Operation;
 
 fn view(app: &App, import: &Import) -> ImportView {
     // Both lists can be long, so only the final state includes them. An import on demand has no other.
-    let (mut skipped_files, mut notes) = (Vec::new(), Vec::new());
+    let mut skipped_files = Vec::new();
+    let mut notes = Vec::new();
     let (state, id, error) = match import.result() {
         None => {
             skipped_files = import.listed.get().map(|_| import.skipped_files()).unwrap_or_default();
@@ -242,7 +243,8 @@ mod tests {
     fn sends_the_daemon_token_only_to_the_configured_hub() {
         let configured = "https://hub.example/hf";
         let token = |url: &str, requested_hub: Option<&str>, request_token: Option<&str>| {
-            let (hub_url, token) = (requested_hub.map(str::to_owned), request_token.map(str::to_owned));
+            let hub_url = requested_hub.map(str::to_owned);
+            let token = request_token.map(str::to_owned);
             let request = ImportRequest {
                 url: url.to_owned(),
                 hub: hub_url,

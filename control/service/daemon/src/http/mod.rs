@@ -179,7 +179,8 @@ pub(crate) fn metrics_router(services: Arc<Services>, names: HostNames) -> Route
         .fallback(api::not_found)
         .layer(axum::middleware::from_fn_with_state(permits, guard::limit_concurrency))
         .with_state(services);
-    let (public_paths, format_error) = (&["/metrics", "/healthz", "/readyz"], IntoResponse::into_response);
+    let public_paths = &["/metrics", "/healthz", "/readyz"];
+    let format_error = IntoResponse::into_response;
     let router = guard::open_port(router, &metrics.metrics, names, format_error);
     identify(
         router,

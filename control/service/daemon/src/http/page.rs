@@ -108,7 +108,8 @@ impl Subscriber {
 pub(super) async fn live(app: App, _: Input<routes::WatchLive>) -> Result<Response, ApiError> {
     let permit = acquire_stream_permit(&app)?;
     let services = &app.services;
-    let (samples, history) = (services.live.subscribe(), services.live.history());
+    let samples = services.live.subscribe();
+    let history = services.live.history();
     let mut subscriber =
         Subscriber { app, samples, members: Vec::new(), pending_events: VecDeque::new(), _permit: permit };
     subscriber.push("history", &history);

@@ -151,7 +151,8 @@ pub(super) async fn run_action(
     Input { path, body: action, .. }: Input<routes::RunRepositoryAction>,
 ) -> JsonResult<RepositoryActionReply> {
     let services = &app.services;
-    let ((name, upstream), mirrors) = (resolve(services, &path).await?, &services.repositories.mirrors);
+    let (name, upstream) = resolve(services, &path).await?;
+    let mirrors = &services.repositories.mirrors;
     let mut reply = RepositoryActionReply::default();
     match &action {
         RepositoryAction::Change { changes, .. } => {
@@ -275,7 +276,8 @@ pub(super) async fn unfollow(
     app: App,
     Input { path, .. }: Input<routes::UnfollowForge>,
 ) -> JsonResult<FollowView> {
-    let (name, sources) = (parse_name(&path)?, &app.services.repositories.mirrors.sources);
+    let name = parse_name(&path)?;
+    let sources = &app.services.repositories.mirrors.sources;
     let (source, _) =
         sources.get(name.base()).await?.ok_or_else(|| RepositoryError::NotFound(name.clone()))?;
     sources.set(&name, None).await?;

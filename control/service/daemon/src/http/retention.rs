@@ -54,8 +54,8 @@ pub(super) async fn history(
     let name = parse_name(&app, &path)?;
     let values = remaining_versions(&app, &name).await?;
     values.iter().rev().filter_map(|value| value.id).for_each(|id| remember_version(&app, name.as_str(), id));
-    let (removed_ms, mut versions) =
-        (values[0].id.is_none().then_some(values[0].written_ms), RefVersionView::of(&values));
+    let removed_ms = values[0].id.is_none().then_some(values[0].written_ms);
+    let mut versions = RefVersionView::of(&values);
     let mut authors =
         if query.authors { app.services.access.authors.of(&name, &values).await } else { Default::default() };
     versions.iter_mut().for_each(|view| view.authors = authors.remove(&view.version).unwrap_or_default());
@@ -78,7 +78,8 @@ pub(super) async fn set_rule(
     app: App,
     Input { path, body: rule, .. }: Input<routes::SetRule>,
 ) -> JsonResult<RetentionView> {
-    let (pattern, rule) = (parse_pattern(&app, &path)?, parse_rule(rule)?);
+    let pattern = parse_pattern(&app, &path)?;
+    let rule = parse_rule(rule)?;
     app.caller.add_detail(format_args!("{} versions, {} ms", rule.versions, rule.age_ms));
     app.services.retention.history.rules.set(pattern.clone(), Some(rule)).await?;
     Ok(Json(rule_view(&pattern, rule)))
@@ -88,7 +89,8 @@ pub(super) async fn remove_rule(
     app: App,
     Input { path, .. }: Input<routes::RemoveRule>,
 ) -> JsonResult<RetentionView> {
-    let (pattern, rules) = (parse_pattern(&app, &path)?, &app.services.retention.history.rules);
+    let pattern = parse_pattern(&app, &path)?;
+    let rules = &app.services.retention.history.rules;
     let absent =
         || ApiError::not_found(format!("there is no rule for `{pattern}`: `velo ref keep` lists them"));
     let rule = rules.lock().get(&pattern).copied().ok_or_else(absent)?;

@@ -26,7 +26,8 @@ fn parse_targets(app: &App, request: RolloutTargets) -> Result<Targets, ApiError
     if request.copies > 0 || !request.zones.is_empty() {
         return Err(ApiError::invalid("give either nodes or a number of copies"));
     }
-    let (mut zones, mut nodes) = (BTreeSet::new(), BTreeSet::new());
+    let mut zones = BTreeSet::new();
+    let mut nodes = BTreeSet::new();
     for text in request.nodes {
         if text == "all" {
             return Ok(Targets::All);
@@ -161,7 +162,8 @@ pub(super) async fn remove(
     app: App,
     Input { path, .. }: Input<routes::RemoveRollout>,
 ) -> JsonResult<RolloutPolicyView> {
-    let (names, policies) = (parse_pattern(&app, &path)?, &app.services.rollouts.policies);
+    let names = parse_pattern(&app, &path)?;
+    let policies = &app.services.rollouts.policies;
     let policy = policies.get(&names).ok_or_else(|| {
         ApiError::not_found(match names.name().and_then(|name| policies.of(&name)) {
             Some(Policy { names: prefix, .. }) => format!(

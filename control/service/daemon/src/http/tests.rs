@@ -143,7 +143,8 @@ async fn all_ports_reject_cross_origin_requests() {
 #[tokio::test]
 async fn names_and_peers() {
     let (nodes, _net) = cluster(2, None).await;
-    let (caller, other) = (Caller::new(&nodes[0]), Caller::new(&nodes[1]));
+    let caller = Caller::new(&nodes[0]);
+    let other = Caller::new(&nodes[1]);
     let id = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"x") }.to_string();
     let put = format!("{{\"id\":\"{id}\",\"expect\":0}}");
     let created: RefView = caller.request("PUT", "/v1/refs/models/llama-3:prod", &put).await.json();
@@ -204,7 +205,9 @@ async fn blobs_and_files_of_trees_with_ranges() {
     let (blob, tree) = {
         let mut state = nodes[0].velod.state.lock();
         let blob = state.store(&content);
-        let (mut packs, small, mut pack) = (PackBuilder::new(), BlobId::of(b"small"), Vec::new());
+        let mut packs = PackBuilder::new();
+        let small = BlobId::of(b"small");
+        let mut pack = Vec::new();
         let mut write = |step: PackStep<'_>| -> Result<(), ()> {
             if let PackStep::Append(bytes) = step {
                 pack.extend_from_slice(bytes);
@@ -416,7 +419,8 @@ async fn the_page_needs_no_token_but_its_events_do() {
 async fn a_drained_node_rejects_pulls_and_is_not_a_holder() {
     let (nodes, _net) = cluster(2, None).await;
     let blob = nodes[0].velod.state.lock().store(b"weights");
-    let (drained, other) = (Caller::new(&nodes[0]), Caller::new(&nodes[1]));
+    let drained = Caller::new(&nodes[0]);
+    let other = Caller::new(&nodes[1]);
     let holders =
         async || other.get(&format!("/v1/where?id={blob}")).await.json::<Vec<Holders>>()[0].holders.len();
     assert_eq!(holders().await, 1);
@@ -477,7 +481,8 @@ async fn a_member_generates_speed_test_content() {
 #[tokio::test]
 async fn scrape_size_does_not_grow_with_the_member_count() {
     let (nodes, _net) = cluster(1, None).await;
-    let (caller, services) = (Caller::new(&nodes[0]), &nodes[0].services);
+    let caller = Caller::new(&nodes[0]);
+    let services = &nodes[0].services;
     let baseline_bytes = caller.get("/metrics").await.body.len();
     let record = services.cluster.roster().iter().next().expect("the local member").member.record.clone();
     for _ in 1..1000 {

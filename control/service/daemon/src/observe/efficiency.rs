@@ -21,8 +21,8 @@ impl Efficiency {
             let value: u64 = series.map(|(_, value)| value).sum();
             value.saturating_sub(self.counters.insert(prefix, value).unwrap_or(0))
         };
-        let (saved, received) =
-            (increase("coding_received_saved_bytes_total"), increase("fabric_received_bytes_total"));
+        let saved = increase("coding_received_saved_bytes_total");
+        let received = increase("fabric_received_bytes_total");
         if received > 0 {
             self.coding_share = saved as f64 / (saved + received) as f64;
         }

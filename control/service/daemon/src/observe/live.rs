@@ -160,7 +160,8 @@ impl Live {
     }
 
     fn record_slow_peers(&self, detected: Vec<String>) {
-        let (mut slow, now) = (self.slow_peers.lock(), Instant::now());
+        let mut slow = self.slow_peers.lock();
+        let now = Instant::now();
         slow.extend(detected.into_iter().map(|node| (node, now)));
         slow.retain(|_, detected| now.duration_since(*detected) < PROBLEM_WINDOW);
     }
@@ -186,7 +187,8 @@ impl Live {
         }
         history.push_back(sample);
         if let Some(status) = status {
-            let (mut error_counts, now) = (self.error_counts.lock(), Instant::now());
+            let mut error_counts = self.error_counts.lock();
+            let now = Instant::now();
             let counts = problems::error_counts_of(status);
             // A restart of velod resets its counters.
             if error_counts
@@ -220,7 +222,9 @@ impl Live {
     pub(crate) async fn live_loop(self: Arc<Self>) {
         let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut last_sample, mut peer_rates, mut last_tick) = (None, PeerRates::default(), Instant::now());
+        let mut last_sample = None;
+        let mut peer_rates = PeerRates::default();
+        let mut last_tick = Instant::now();
         loop {
             tokio::select! {
                 _ = ticker.tick() => {}
@@ -280,7 +284,8 @@ impl Live {
     ) -> LiveSnapshot {
         let empty_status = Status::default();
         let status = velod.unwrap_or(&empty_status);
-        let (cache, origin) = (self.metrics.cache_bytes(), self.metrics.origin_read_bytes.get());
+        let cache = self.metrics.cache_bytes();
+        let origin = self.metrics.origin_read_bytes.get();
         let mut next = PreviousSample { cache, origin, ..PreviousSample::default() };
         let previous = last_sample.take();
         // A rate needs a previous value.
@@ -308,8 +313,8 @@ impl Live {
         let total = |name: &str| {
             next.counters.iter().filter(|(key, _)| key.starts_with(name)).map(|(_, value)| value).sum()
         };
-        let (received_bytes, sent_bytes) =
-            (total("fabric_received_bytes_total"), total("fabric_sent_bytes_total"));
+        let received_bytes = total("fabric_received_bytes_total");
+        let sent_bytes = total("fabric_sent_bytes_total");
         let cache = rate(next.cache, previous.as_ref().map(|previous| previous.cache));
         let origin = rate(next.origin, previous.as_ref().map(|previous| previous.origin));
         let links = status.sessions.iter().map(|session| {
@@ -328,7 +333,8 @@ impl Live {
 
         *last_sample = velod.map(|_| next);
         let measured = velod.is_some() && previous.is_some();
-        let (mut members_up, mut members) = (0, 0);
+        let mut members_up = 0;
+        let mut members = 0;
         for entry in self.cluster.roster().iter().filter(|entry| entry.state() != PeerState::Left) {
             members += 1;
             members_up += u64::from(entry.state() == PeerState::Alive);

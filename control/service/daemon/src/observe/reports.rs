@@ -170,7 +170,8 @@ impl ReportProblems for Retention {
                 more => format!("{listed} and {more} more"),
             }
         };
-        let (shortage, mut problems) = (self.census.shortage(), Vec::new());
+        let shortage = self.census.shortage();
+        let mut problems = Vec::new();
         if shortage.without_copy.count > 0 {
             let text = format!(
                 "no reachable node has all of {}: start the nodes that are down, put the content again, or run `velo ref rm`",

@@ -31,7 +31,8 @@ fn generate_content(
     mut on_chunk: impl FnMut(&[u8]) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
     let mut bytes = blake3::Hasher::new_keyed(seed).finalize_xof();
-    let (mut chunk, mut remaining_bytes) = (vec![0; CHUNK_BYTES], size_bytes);
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut remaining_bytes = size_bytes;
     while remaining_bytes > 0 {
         let part = &mut chunk[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
         bytes.fill(part);

@@ -61,7 +61,9 @@ pub(super) async fn append(
 ) -> Result<(), ApiError> {
     let file = Arc::new(open_at(path, zeros.start)?);
     let mut offset = zeros.end;
-    let (mut chunks, mut buffer, mut writing) = (body.into_data_stream(), Vec::new(), None);
+    let mut chunks = body.into_data_stream();
+    let mut buffer = Vec::new();
+    let mut writing = None;
     loop {
         let end = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
             Ok(Some(Ok(chunk))) if (buffer.len() + chunk.len()) as u64 > size_bytes - offset => {
@@ -84,7 +86,9 @@ pub(super) async fn append(
         if let Some(previous) = writing.take() {
             joined(previous).await?;
         }
-        let (file, start, bytes) = (Arc::clone(&file), offset, std::mem::take(&mut buffer));
+        let file = Arc::clone(&file);
+        let start = offset;
+        let bytes = std::mem::take(&mut buffer);
         offset += bytes.len() as u64;
         let write = spawn_blocking(move || {
             write_sparse(&file, &bytes, start)

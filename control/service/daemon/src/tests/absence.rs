@@ -44,7 +44,8 @@ fn set_policies(writer: &Services, nodes: &[&Node], kind: ObjectKind, count: u32
 #[tokio::test]
 async fn a_new_node_catches_up_with_a_senior_member() {
     let (nodes, _net) = cluster(10, None).await;
-    let (senior, newest) = (&nodes[0], &nodes[9]);
+    let senior = &nodes[0];
+    let newest = &nodes[9];
     set_policies(&senior.services, &[senior], ObjectKind::Blob, 1, Some(2));
     let has_policy = || newest.services.replication.policies.lock().iter().count() == 1;
     newest.services.sync.catch_up(has_policy).await;
@@ -54,7 +55,8 @@ async fn a_new_node_catches_up_with_a_senior_member() {
 #[tokio::test]
 async fn more_policies_than_fit_into_a_message_converge() {
     let (nodes, _net) = cluster(2, None).await;
-    let (first, second) = (&nodes[0], &nodes[1]);
+    let first = &nodes[0];
+    let second = &nodes[1];
     // More policies than fit into one message.
     set_policies(&first.services, &[first, second], ObjectKind::Blob, 1500, Some(2));
     set_policies(&first.services, &[first], ObjectKind::Tree, 1200, Some(2));
@@ -128,7 +130,8 @@ async fn an_expired_certificate_is_renewed_for_the_same_key() {
     for index in 1..4 {
         expire_certificate(&mut nodes, index).await;
     }
-    let (authority, expired_node) = (nodes[0].id(), &nodes[1]);
+    let authority = nodes[0].id();
+    let expired_node = &nodes[1];
     let response = expired_node
         .services
         .cluster
@@ -156,7 +159,8 @@ async fn an_expired_certificate_is_renewed_for_the_same_key() {
 #[tokio::test]
 async fn joins_are_forwarded_to_a_holder() {
     let (nodes, _net) = cluster(2, None).await;
-    let (holder, member) = (&nodes[0].services, &nodes[1].services);
+    let holder = &nodes[0].services;
+    let member = &nodes[1].services;
     let token = holder.admission.create_token(2, Duration::from_secs(3600)).expect("a token");
     let dir = tempfile::tempdir().expect("a directory");
     super::join(member, &dir, token.secret).await.expect("forwarded");
@@ -181,8 +185,8 @@ async fn start_times_increase_even_if_the_clock_goes_back() {
     let mut last = future_ms;
     for _ in 0..3 {
         nodes[0].restart().await;
-        let (started_ms, announced_ms) =
-            (nodes[0].services.cluster.started_ms, nodes[0].services.directory.index().last_ms());
+        let started_ms = nodes[0].services.cluster.started_ms;
+        let announced_ms = nodes[0].services.directory.index().last_ms();
         assert!(started_ms > last && announced_ms >= started_ms, "{last}, {started_ms}, {announced_ms}");
         last = started_ms;
     }
@@ -275,7 +279,8 @@ async fn a_member_signs_its_record_again_after_a_week() {
 #[tokio::test]
 async fn a_drained_member_reports_new_copies_as_failed() {
     let (nodes, _net) = cluster(2, None).await;
-    let (drained, missing) = (&nodes[1].services, id(ObjectKind::Blob, 1));
+    let drained = &nodes[1].services;
+    let missing = id(ObjectKind::Blob, 1);
     let local = ObjectId { kind: ObjectKind::Blob, blob: nodes[1].velod.state.lock().store(b"here") };
     for id in [missing, local] {
         let copies = Some(CopyRequirement::new(2, Default::default()).expect("a valid requirement"));

@@ -178,7 +178,8 @@ async fn a_late_update_does_not_restore_a_removed_name() {
 async fn names_are_exchanged_in_pages() {
     let (nodes, _net) = cluster(2, None).await;
     for (node, count) in nodes.iter().zip([1100, 1200]) {
-        let (identity, mut refs) = (node.services.cluster.identity.load_full(), node.services.names.refs());
+        let identity = node.services.cluster.identity.load_full();
+        let mut refs = node.services.names.refs();
         for n in 0..count {
             let name = format!("from-{count}/{n}").parse().expect("a name");
             let state = refs.successor(&name, Some(id(1)), 1, Branch::without_quorum(1), |record| {
@@ -491,7 +492,8 @@ async fn rejects_oversized_and_malformed_requests() {
     let (nodes, _net) = cluster(2, None).await;
     let ids = vec![BlobId::of(b"x"); velo_peers::messages::MAX_IDS + 1];
     let request = |request: PeerRequest| {
-        let (services, node) = (nodes[1].services.clone(), nodes[0].id());
+        let services = nodes[1].services.clone();
+        let node = nodes[0].id();
         async move { services.cluster.peers().request(node, &request, Duration::from_secs(1)).await }
     };
     assert!(request(PeerRequest::Have { ids, pulling: false }).await.is_err());

@@ -50,7 +50,8 @@ async fn holders_and_other_pullers_become_sources() {
 #[tokio::test]
 async fn a_listing_waits_for_a_slow_holder_unless_it_is_down() {
     let (mut nodes, _net) = cluster(2, None).await;
-    let (holder, asker) = (nodes[0].services.clone(), nodes[1].id());
+    let holder = nodes[0].services.clone();
+    let asker = nodes[1].id();
     let id = nodes[0].velod.state.lock().store(b"weights");
     nodes[0].crash();
     let mut calls = Velod::new(nodes[0].velod.clone()).serve().await.expect("the server starts");
@@ -175,7 +176,8 @@ async fn prefixes_are_resolved_over_all_members() {
     let tree = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"far away") };
     let digits = &tree.blob.to_hex()[..8];
     let resolve = |text: &str| {
-        let (services, prefix) = (nodes[0].services.clone(), text.parse().expect("a prefix"));
+        let services = nodes[0].services.clone();
+        let prefix = text.parse().expect("a prefix");
         async move { services.resolver.resolve_prefix(&prefix).await.map_err(|error| error.to_string()) }
     };
     assert_eq!(resolve(digits).await, Ok(blob(b"far away")));
@@ -296,7 +298,8 @@ async fn pullers_that_cannot_read_the_origin_are_not_waited_for() {
 
 #[tokio::test]
 async fn fails_over_to_a_node_whose_origin_has_the_content() {
-    let (full, empty) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let full = tempfile::tempdir().expect("a folder");
+    let empty = tempfile::tempdir().expect("a folder");
     let origin_of = |node| Some(if [0, 5].contains(&node) { full.path() } else { empty.path() });
     let (nodes, _net) = cluster_with_setup::<Services>(6, origin_of, |_| ()).await;
     let (root, _) = move_tree_to_origin(&nodes[0]).await;

@@ -65,7 +65,9 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
     let (nodes, net) = cluster(6, None).await;
     nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
     sync_all(&nodes).await;
-    let (first, second, revoked) = (&nodes[0], &nodes[1], [nodes[2].id(), nodes[3].id()]);
+    let first = &nodes[0];
+    let second = &nodes[1];
+    let revoked = [nodes[2].id(), nodes[3].id()];
     // Partition the cluster so that each holder reaches a different ordinary member.
     for isolated in [first, &nodes[4]] {
         net.cut(isolated.id(), true);
@@ -80,7 +82,8 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
     );
 
     // Two ordinary members synchronise first and detect the divergence. A holder then merges the lists.
-    let (one, other) = (&nodes[4], &nodes[5]);
+    let one = &nodes[4];
+    let other = &nodes[5];
     net.cut(other.id(), false);
     sync_all(&nodes[4..]).await;
     assert!(
@@ -125,7 +128,8 @@ async fn a_large_token_survives_its_maker_and_admits_no_more_than_its_uses() {
         join(&nodes[at].services, &tempfile::tempdir().unwrap(), secret).await.is_ok()
     };
     let create = || nodes[0].services.admission.create_token(22, Duration::from_secs(600)).unwrap().secret;
-    let (spent, surviving) = (create(), create());
+    let spent = create();
+    let surviving = create();
     nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
     sync_all(&nodes).await;
     nodes[0].services.admission.share_tokens().await;

@@ -16,7 +16,8 @@ fn calls(node: &Node) -> u64 {
 }
 
 async fn holders(node: &Node, blob: BlobId) -> Vec<NodeId> {
-    let (mut responses, mut holders) = (node.services.directory.search(&[blob], Purpose::List), Vec::new());
+    let mut responses = node.services.directory.search(&[blob], Purpose::List);
+    let mut holders = Vec::new();
     while let Some((member, holdings)) = responses.recv().await {
         holders.extend(holdings.iter().flatten().flatten().map(|_| member));
     }

@@ -23,7 +23,8 @@ const MAX_DISCARDED_BYTES: usize = 64 << 20;
 
 /// Reads a refused body. Most clients see only a broken connection if the response comes before its end.
 pub(super) async fn discard(headers: &HeaderMap, body: Body) {
-    let (mut chunks, mut total) = (body.into_data_stream(), 0);
+    let mut chunks = body.into_data_stream();
+    let mut total = 0;
     while !headers.contains_key(header::EXPECT)
         && total < MAX_DISCARDED_BYTES
         && let Some(Ok(chunk)) = chunks.next().await
@@ -66,9 +67,11 @@ pub(super) async fn store(
     body: Body,
 ) -> Result<BlobId, ApiError> {
     let expected = digest_in(key);
-    let (mut blake3, mut sha256) =
-        (blake3::Hasher::new(), expected.map(|_| digest::Context::new(&digest::SHA256)));
-    let (mut chunks, mut buffer, mut file) = (body.into_data_stream(), Vec::new(), None);
+    let mut blake3 = blake3::Hasher::new();
+    let mut sha256 = expected.map(|_| digest::Context::new(&digest::SHA256));
+    let mut chunks = body.into_data_stream();
+    let mut buffer = Vec::new();
+    let mut file = None;
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|_| ApiError::invalid("the upload was interrupted"))?;
         blake3.update(&chunk);

@@ -97,7 +97,8 @@ impl BuildCache {
             let _ = tokio::time::timeout(IDLE_INTERVAL, self.changed.notified()).await;
             tokio::time::sleep(BATCH_DELAY).await;
             self.store_changes().await;
-            let (limit, this) = (self.settings.entries as usize, Arc::clone(&self));
+            let limit = self.settings.entries as usize;
+            let this = Arc::clone(&self);
             if self.directory.aliases.lock().count() > limit {
                 let trim = move || this.directory.aliases.lock().keep_newest(limit - limit / 20);
                 let blobs = joined(velo_runtime::spawn_blocking(trim)).await;
@@ -196,7 +197,8 @@ impl BuildCache {
             return self.content.open_local(blob).await.map(Content::Stored);
         };
         if let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() {
-            let (this, copy) = (Arc::clone(self), content.to_vec());
+            let this = Arc::clone(self);
+            let copy = content.to_vec();
             // The alias comes first, so that a replacement finds it. Without its blob, it counts as absent.
             self.directory.aliases.lock().begin_write(alias);
             keep(self);

@@ -60,7 +60,8 @@ impl Members {
     }
 
     async fn request(&self, node: NodeId, request: PeerRequest) -> Option<PeerResponse> {
-        let (_permit, mut delays) = (self.requests.acquire().await, BUSY_DELAYS_MS.into_iter());
+        let _permit = self.requests.acquire().await;
+        let mut delays = BUSY_DELAYS_MS.into_iter();
         while !self.is_silent(&node) {
             match self.peers.request(node, &request, QUERY_TIMEOUT).await {
                 Err(error) if error.is_busy() => {
@@ -75,7 +76,8 @@ impl Members {
 
     /// Returns the lookups at the nearest index holders. Each gives members that have an alias.
     fn lookups(&self, alias: Alias, limit: usize) -> FuturesUnordered<impl Future<Output = Vec<NodeId>>> {
-        let (keys, own) = ([alias.key()], self.directory.node);
+        let keys = [alias.key()];
+        let own = self.directory.node;
         let lookup = move |indexer: NodeId| async move {
             if indexer == own {
                 return self.directory.lookup_local(own, &keys, false, limit).nodes().to_vec();
@@ -92,7 +94,8 @@ impl Members {
 
     /// Returns an entry of another member. After a `Read`, its verified content is in the result or in the store.
     pub(super) async fn find(&self, alias: Alias, request: BuildRequest) -> Option<BuildEntry> {
-        let (mut lookups, mut holders) = (self.lookups(alias, MAX_TRIED_HOLDERS), Vec::new());
+        let mut lookups = self.lookups(alias, MAX_TRIED_HOLDERS);
+        let mut holders = Vec::new();
         // A lookup that is not polled would keep its permit, so the search for holders ends before the reads begin.
         while holders.is_empty() {
             holders = lookups.next().await?;
@@ -135,8 +138,8 @@ async fn fetch(velod: Velod, node: NodeId, BuildEntry { blob, size_bytes, .. }: 
         .pull(vec![as_blob(blob)], vec![Some(size_bytes)], false, vec![node], Priority::Normal)
         .await
         .ok()?;
-    let (mut statuses, mut progress) =
-        (velod.watch(job, PROGRESS_INTERVAL_MS).await.ok()?, (0, Instant::now()));
+    let mut statuses = velod.watch(job, PROGRESS_INTERVAL_MS).await.ok()?;
+    let mut progress = (0, Instant::now());
     while let Ok(Some(status)) = tokio::time::timeout(STALL_TIMEOUT, statuses.recv()).await {
         if status.state == JobState::Complete {
             return Some(());

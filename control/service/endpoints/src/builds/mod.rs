@@ -75,8 +75,10 @@ async fn handle(State(cache): State<Arc<BuildCache>>, caller: Caller, request: R
 
 async fn respond(cache: &Arc<BuildCache>, caller: &Caller, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
-    let (method, key) = (&parts.method, parse_key(parts.uri.path())?);
-    let (alias, metrics) = (Alias::of(&key), &cache.metrics);
+    let method = &parts.method;
+    let key = parse_key(parts.uri.path())?;
+    let alias = Alias::of(&key);
+    let metrics = &cache.metrics;
     match method.as_str() {
         "GET" | "HEAD" => {
             authorize(cache, caller, Right::Read, &key)?;

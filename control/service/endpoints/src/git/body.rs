@@ -26,7 +26,8 @@ pub(super) fn new_buffer() -> Buffer {
 
 pub(super) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
     let read = async {
-        let (mut chunks, mut buffer) = (body.into_data_stream(), Buffer::new(&BUDGET, MAX_BODY_BYTES));
+        let mut chunks = body.into_data_stream();
+        let mut buffer = Buffer::new(&BUDGET, MAX_BODY_BYTES);
         while let Some(chunk) = chunks.next().await {
             buffer.append(&chunk.map_err(ApiError::invalid)?)?;
         }

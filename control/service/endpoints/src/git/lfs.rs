@@ -143,9 +143,12 @@ pub(super) fn download(git: &Git, oid: LfsOid, request: &GitRequest) -> Result<R
             range
         }
     };
-    let (file, queue, end) = (Arc::new(stored.file), SendfileQueue::current(), range.end);
+    let file = Arc::new(stored.file);
+    let queue = SendfileQueue::current();
+    let end = range.end;
     let chunks = stream::try_unfold(range.start, move |offset| {
-        let (file, queue) = (Arc::clone(&file), queue.clone());
+        let file = Arc::clone(&file);
+        let queue = queue.clone();
         async move { read_chunk(&file, offset..end, queue.as_ref()).await }
     });
     response
@@ -157,7 +160,8 @@ pub(super) fn download(git: &Git, oid: LfsOid, request: &GitRequest) -> Result<R
 /// Verifies and stores a file.
 pub(super) async fn upload(git: Git, oid: LfsOid, body: Body) -> Result<(), ApiError> {
     let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(git.dir()).map_err(io_error)?);
-    let (mut chunks, mut size_bytes) = (body.into_data_stream(), 0);
+    let mut chunks = body.into_data_stream();
+    let mut size_bytes = 0;
     while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.next()).await.map_err(ApiError::invalid)? {
         let chunk = chunk.map_err(ApiError::invalid)?;
         file.write_all(&chunk).await.map_err(io_error)?;

@@ -78,7 +78,8 @@ impl Exchange<'_> {
 
     /// Passes on a request for which the forge checks the caller itself.
     async fn pass_unchecked(mut self, body: Body) -> Result<Response, ApiError> {
-        let (clients, name) = (Arc::clone(&self.endpoint.clients), self.upstream.name.clone());
+        let clients = Arc::clone(&self.endpoint.clients);
+        let name = self.upstream.name.clone();
         if let Some(exact) = self.upstream.exact.take() {
             self.upstream = *exact;
         }
@@ -93,8 +94,8 @@ impl Exchange<'_> {
     }
 
     async fn check_access(&mut self) -> Verdict {
-        let (access, is_first) =
-            (&self.endpoint.repositories.mirrors.access, matches!(self.request.route, Route::Advertise(_)));
+        let access = &self.endpoint.repositories.mirrors.access;
+        let is_first = matches!(self.request.route, Route::Advertise(_));
         let verdict = access.check(&self.upstream, &self.caller, is_first).await;
         let is_missing = matches!(&verdict, Verdict::Refused(reply) if reply.status == StatusCode::NOT_FOUND);
         let Some(exact) = self.upstream.exact.take().filter(|_| is_missing) else { return verdict };
@@ -115,7 +116,8 @@ impl Exchange<'_> {
     }
 
     async fn serve(mut self, body: Body) -> Result<Response, ApiError> {
-        let (mirrors, route) = (&self.endpoint.repositories.mirrors, self.request.route);
+        let mirrors = &self.endpoint.repositories.mirrors;
+        let route = self.request.route;
         if route.is_write()
             || route == Route::LfsOther
             || !mirrors.is_served_here(&self.upstream)
@@ -178,7 +180,8 @@ impl Exchange<'_> {
                 };
             }
             Route::LfsBatch => {
-                let (batch, git) = (lfs::Batch::read(&mut self.request, body).await?, self.git());
+                let batch = lfs::Batch::read(&mut self.request, body).await?;
+                let git = self.git();
                 if !batch.is_upload && git.dir().is_dir() {
                     let forwarder = self.endpoint.forwarder.clone();
                     return Ok(batch.fetch_and_respond(
@@ -202,7 +205,8 @@ impl Exchange<'_> {
 
     /// Lists refs: those of the forge, or while it is down those of the copy.
     async fn list(mut self, fetch: FetchRequest, body: Option<Bytes>) -> Result<Response, ApiError> {
-        let (clients, FetchRequest { digest, prefixes, .. }) = (&self.endpoint.clients, fetch);
+        let clients = &self.endpoint.clients;
+        let FetchRequest { digest, prefixes, .. } = fetch;
         if !self.request.is_offline {
             let headers = select(&self.request.parts.headers);
             let request = ListingRequest { headers, body: body.clone(), digest, prefixes: prefixes.clone() };

@@ -62,7 +62,8 @@ async fn handle(State(endpoint): State<Arc<Endpoint>>, caller: Caller, request: 
 
 /// Refuses a request that the repository's configuration forbids, as `git http-backend` does.
 async fn check_enabled(git: &Git, is_write: bool) -> Result<(), ApiError> {
-    let (git, key) = (git.clone(), if is_write { "http.receivepack" } else { "http.uploadpack" });
+    let git = git.clone();
+    let key = if is_write { "http.receivepack" } else { "http.uploadpack" };
     if velo_runtime::spawn_blocking(move || git.is_disabled(key)).await.unwrap_or(true) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
@@ -76,7 +77,8 @@ async fn check_enabled(git: &Git, is_write: bool) -> Result<(), ApiError> {
 impl Endpoint {
     async fn dispatch(&self, caller: &Caller, request: Request) -> Result<Response, ApiError> {
         let (parts, mut body) = request.into_parts();
-        let (target, repositories) = (Target::parse(parts)?, &self.repositories);
+        let target = Target::parse(parts)?;
+        let repositories = &self.repositories;
         let name = target.name();
         if let Some(name) = &name {
             if target.route == Route::Webhook {

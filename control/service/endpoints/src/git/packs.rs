@@ -52,7 +52,8 @@ impl Key {
         request: &GitRequest,
         fetch: &FetchRequest,
     ) -> Self {
-        let (repository, is_version_2) = (repository.clone(), request.is_version_2());
+        let repository = repository.clone();
+        let is_version_2 = request.is_version_2();
         Self { repository, refs, is_version_2, notice: request.notice(), request: fetch.digest }
     }
 }
@@ -101,7 +102,8 @@ pub(super) async fn read_chunk(
     range: Range<u64>,
     queue: Option<&SendfileQueue>,
 ) -> io::Result<Option<(Bytes, u64)>> {
-    let (offset, bytes) = (range.start, CHUNK_BYTES.min(range.end - range.start));
+    let offset = range.start;
+    let bytes = CHUNK_BYTES.min(range.end - range.start);
     if bytes == 0 {
         return Ok(None);
     }
@@ -198,7 +200,9 @@ impl PackCache {
         let headers = invocation.headers.clone();
         if let Some(sender) = sender {
             self.metrics.git_packs_built.inc();
-            let (this, processes, file) = (Arc::clone(self), processes.clone(), Arc::clone(&entry.file));
+            let this = Arc::clone(self);
+            let processes = processes.clone();
+            let file = Arc::clone(&entry.file);
             velo_runtime::spawn(async move {
                 let succeeded =
                     this.fill(&processes, invocation, file, &sender).await.unwrap_or_else(|error| {
@@ -223,12 +227,14 @@ impl PackCache {
         file: Arc<File>,
         progress: &watch::Sender<Progress>,
     ) -> io::Result<bool> {
-        let (mut output, mut notified) = (processes.start(invocation).await?, Instant::now());
+        let mut output = processes.start(invocation).await?;
+        let mut notified = Instant::now();
         while let Some(chunk) = output.next().await? {
             if progress.is_closed() {
                 return Ok(false);
             }
-            let (file, bytes) = (Arc::clone(&file), chunk.len() as u64);
+            let file = Arc::clone(&file);
+            let bytes = chunk.len() as u64;
             spawn_blocking(move || (&*file).write_all(&chunk)).await??;
             let is_due = notified.elapsed() >= BATCH_DELAY;
             progress.send_if_modified(|progress| {

@@ -114,7 +114,8 @@ impl Processes {
         let permit = Arc::clone(&self.0).acquire_owned().await.map_err(io::Error::other)?;
         command.arg(".").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.kill_on_drop(true).spawn()?;
-        let (mut stdin, stdout) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
+        let mut stdin = child.stdin.take().expect("a pipe");
+        let stdout = child.stdout.take().expect("a pipe");
         // A larger pipe only saves context switches.
         let _ = rustix::pipe::fcntl_setpipe_size(&stdout, CHUNK_BYTES);
         let mut input = input.into_data_stream();

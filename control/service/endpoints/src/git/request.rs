@@ -175,7 +175,8 @@ impl GitRequest {
         if caller.token().is_some() {
             return caller.require(if is_write { Right::Write } else { Right::Read }, self.name.as_str());
         }
-        let (token, access) = (token(&self.parts.headers).unwrap_or_default(), caller.access());
+        let token = token(&self.parts.headers).unwrap_or_default();
+        let access = caller.access();
         if matches_secret(&token, &settings.write_token) {
             caller.used_key("repositories.write_token");
             return Ok(());

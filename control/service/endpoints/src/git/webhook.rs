@@ -39,7 +39,8 @@ pub(super) async fn handle(
     if !is_authentic(request, &body, secret) {
         return Err(denied());
     }
-    let (mirrors, mut name) = (Arc::clone(&repositories.mirrors), request.name.clone());
+    let mirrors = Arc::clone(&repositories.mirrors);
+    let mut name = request.name.clone();
     if let Some((source, _)) = mirrors.sources.get(name.as_str()).await?
         && source.settings.is_prefix()
     {

@@ -88,7 +88,8 @@ async fn respond(
         let reason = "this mirror is read-only: push to the registry";
         return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "invalid", reason).into());
     }
-    let (path, query) = (percent_decode_str(uri.path()).decode_utf8_lossy(), uri.query().unwrap_or_default());
+    let path = percent_decode_str(uri.path()).decode_utf8_lossy();
+    let query = uri.query().unwrap_or_default();
     if matches!(&*path, "/v2" | "/v2/") {
         // Docker and podman send credentials only if this request is challenged.
         if !headers.contains_key(header::AUTHORIZATION) {

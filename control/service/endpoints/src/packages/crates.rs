@@ -78,7 +78,8 @@ async fn serve_crate(request: &Request<'_>, name: &str, version: &str) -> Result
     if let Some(result) = request.serve_known_file().await {
         return result;
     }
-    let (path, key) = (index_path(name), format!("{name} {version}"));
+    let path = index_path(name);
+    let key = format!("{name} {version}");
     let (config, artifact) =
         tokio::try_join!(read_config(request), request.find(&path, ACCEPT, list_files, &key))?;
     let Some(artifact @ Artifact { checksum: Some(Checksum::Sha256(digest)), .. }) = artifact else {

@@ -33,7 +33,8 @@ pub(super) async fn parse<T: Send + 'static>(
     document: &Document,
     parser: impl FnOnce(&[u8], &Url) -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let (body, url) = (document.body.clone(), document.url.clone());
+    let body = document.body.clone();
+    let url = document.url.clone();
     let result = velo_runtime::spawn_blocking(move || parser(&body, &url.parse()?)).await;
     result.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
         let message = format!("{} is not a valid index ({error}): check the upstream's URL", document.url);

@@ -60,7 +60,8 @@ async fn handle(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, MirrorError> {
-    let (path, is_read) = (decode(uri.path()), method == Method::GET || method == Method::HEAD);
+    let path = decode(uri.path());
+    let is_read = method == Method::GET || method == Method::HEAD;
     if is_read && tarballs::is_tarball(&path, &headers) {
         return Box::pin(tarballs::serve(&endpoint, &method, &uri, &headers)).await;
     }
@@ -70,7 +71,8 @@ async fn handle(
             endpoint.upstreams.iter().map(|upstream| format!("/{}/", upstream.name)).collect();
         ApiError::not_found(format!("no upstream has this path: the mirror serves {}", paths.join(", ")))
     })?;
-    let (request, rest) = (Request::new(&endpoint, upstream, &method, &uri, &headers), decode(raw_rest));
+    let request = Request::new(&endpoint, upstream, &method, &uri, &headers);
+    let rest = decode(raw_rest);
     match upstream.ecosystem {
         Ecosystem::Npm => match npm::Metadata::parse(&rest).filter(|_| is_read && uri.query().is_none()) {
             Some(metadata) => {

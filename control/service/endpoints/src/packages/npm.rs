@@ -86,14 +86,13 @@ impl<'a> Metadata<'a> {
         let document = request.index(&self.upstream_path, accept).await?;
         let is_abbreviated =
             document.header("content-type").is_some_and(|kind| kind.starts_with(ABBREVIATED));
-        let (kind, agent) = (
-            if is_abbreviated { ABBREVIATED } else { FULL },
-            request.header(header::USER_AGENT).unwrap_or_default(),
-        );
+        let kind = if is_abbreviated { ABBREVIATED } else { FULL };
+        let agent = request.header(header::USER_AGENT).unwrap_or_default();
         if !self.is_version && !AGENTS_WITH_USUAL_URLS.iter().any(|start| agent.starts_with(start)) {
             return Ok(request.respond(kind, document.body));
         }
-        let (upstream, base) = (request.upstream, base_url(request.headers).replace(['"', '\\'], ""));
+        let upstream = request.upstream;
+        let base = base_url(request.headers).replace(['"', '\\'], "");
         let from = format!("{}{}/-/", upstream.url, self.package);
         let to = format!("{base}/{}/{}/-/", upstream.name, self.package);
         let rewrite =

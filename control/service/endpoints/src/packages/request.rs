@@ -206,10 +206,8 @@ impl<'a> Request<'a> {
         url: String,
         authorization: Option<String>,
     ) -> Result<Response, MirrorError> {
-        let (mirror, request) = (
-            &self.endpoint.mirror,
-            DocumentRequest { url, authorization, ..self.document_request("", "*/*") },
-        );
+        let mirror = &self.endpoint.mirror;
+        let request = DocumentRequest { url, authorization, ..self.document_request("", "*/*") };
         if let Some(response) = self.pass_part(&request.url, request.authorization.as_deref()).await {
             return Ok(response);
         }
@@ -248,8 +246,9 @@ impl<'a> Request<'a> {
         }
         let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
         let url = format!("{}{path}{query}", self.upstream.url);
-        let (mirror, target, head) =
-            (&self.endpoint.mirror, (url.as_str(), self.authorization), (self.method, self.headers));
+        let mirror = &self.endpoint.mirror;
+        let target = (url.as_str(), self.authorization);
+        let head = (self.method, self.headers);
         match *self.method {
             Method::GET | Method::HEAD => mirror.pass_read(target, head, None).await,
             _ => mirror.pass_write(target, head, body).await,

@@ -109,7 +109,8 @@ impl Page {
     }
 
     fn from_html(body: &[u8], url: &Url) -> Self {
-        let (mut base, mut files) = (url.clone(), Vec::new());
+        let mut base = url.clone();
+        let mut files = Vec::new();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         for token in Tokenizer::new(body).flatten() {
             let Token::StartTag(tag) = token else { continue };

@@ -129,10 +129,13 @@ pub(super) async fn serve(
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<Response, MirrorError> {
-    let (path, mut registries) = (decode(uri.path()), registries(endpoint));
-    let (tarball, scope) = (Tarball::parse(&path), path.split('/').find(|segment| segment.starts_with('@')));
+    let path = decode(uri.path());
+    let mut registries = registries(endpoint);
+    let tarball = Tarball::parse(&path);
+    let scope = path.split('/').find(|segment| segment.starts_with('@'));
     let prefix = tarball.as_ref().map_or(path.as_str(), |tarball| tarball.prefix);
-    let (fitting, (named, _)) = (fitting(&registries, prefix), split_name(&registries, prefix));
+    let fitting = fitting(&registries, prefix);
+    let (named, _) = split_name(&registries, prefix);
     let (_, raw_path) = split_name(named.as_slice(), uri.path());
     // Without the usual path, the scope may be hidden.
     let may_be_scoped = scope.is_some() || tarball.is_none();

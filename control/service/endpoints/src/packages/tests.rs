@@ -42,7 +42,8 @@ async fn registry(package: &'static str, owner: &'static str) -> (String, Log) {
     let log = Log::default();
     let requests = Arc::clone(&log);
     let url = mock::serve(move |request| {
-        let (token, path) = (request.header(AUTHORIZATION), decode(&request.target[1..]));
+        let token = request.header(AUTHORIZATION);
+        let path = decode(&request.target[1..]);
         requests.lock().push(format!("{} {path} {token}", request.method));
         let tarball = format!("{package}/-/tool-1.tgz");
         let shasum = hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, package.as_bytes()));
@@ -89,8 +90,8 @@ async fn a_listed_file_needs_its_own_permission_and_costs_a_new_token_one_reques
 #[tokio::test]
 async fn credentials_never_go_to_a_guessed_npm_upstream() {
     let (nodes, _net) = crate::tests::cluster(1, None).await;
-    let ((public, public_log), (company, _)) =
-        (registry("@open/tool", "").await, registry("@team/tool", "secret").await);
+    let (public, public_log) = registry("@open/tool", "").await;
+    let (company, _) = registry("@team/tool", "secret").await;
     let npm = vec![public, format!("company={company}")];
     let settings = velo_config::Packages { npm, ..Default::default() };
     let mirror = start(&nodes[0].services.mirror, settings.clone()).await;

@@ -31,7 +31,8 @@ pub(super) async fn copy(
     caller: &Caller,
     request: &Request,
 ) -> Result<Response, S3Error> {
-    let (source, mut request) = (source_request(request)?, request.clone());
+    let source = source_request(request)?;
+    let mut request = request.clone();
     if source.bucket != NAMES_BUCKET && request.bucket != NAMES_BUCKET {
         // The header is encoded again, so that the service reads the source that `s3.buckets` has allowed.
         let value =
@@ -74,7 +75,8 @@ pub(super) fn source_request(request: &Request) -> Result<Request, S3Error> {
     let headers = conditions.into_iter().filter_map(|name| {
         request.headers.get(format!("{SOURCE_HEADER}-{name}")).map(|value| (name, value.clone()))
     });
-    let (bucket, key) = (bucket.to_owned(), key.to_owned());
+    let bucket = bucket.to_owned();
+    let key = key.to_owned();
     Ok(Request {
         method: Method::GET,
         bucket,

@@ -124,7 +124,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_lookups_share_one_request() {
-        let (heads, requests) = (HeadCache::default(), AtomicUsize::new(0));
+        let heads = HeadCache::default();
+        let requests = AtomicUsize::new(0);
         let fetch = async || {
             requests.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(10)).await;

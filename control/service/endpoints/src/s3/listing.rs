@@ -77,7 +77,8 @@ impl Query {
         };
         let echoed = [("ContinuationToken", token), ("StartAfter", get("start-after"))];
         let echoed = echoed.into_iter().filter(|(_, value)| is_v2 && !value.is_empty()).collect();
-        let (prefix, delimiter) = (get("prefix"), get("delimiter"));
+        let prefix = get("prefix");
+        let delimiter = get("delimiter");
         Ok(Self { is_v2, prefix, delimiter, after, echoed, max_keys, url_encoded: encoded })
     }
 
@@ -248,8 +249,8 @@ mod tests {
         };
         let mut files: Vec<_> = paths.iter().filter(is_file).collect();
         files.sort_by(|a, b| path_order(a, b));
-        let (mut builder, content) =
-            (TreeBuilder::new(), SizedBlob { blob: BlobId::of(b"a"), size_bytes: 1 << 20 });
+        let mut builder = TreeBuilder::new();
+        let content = SizedBlob { blob: BlobId::of(b"a"), size_bytes: 1 << 20 };
         for path in files {
             builder.content(path, EntryKind::File, content, 0).expect("an entry");
         }
@@ -281,7 +282,8 @@ mod tests {
             delimiter in "/|/|-|--|",
             max_keys in 0usize..6,
         ) {
-            let (table, query) = (lookup(&paths), Query { prefix, after, delimiter, max_keys, ..Query::default() });
+            let table = lookup(&paths);
+            let query = Query { prefix, after, delimiter, max_keys, ..Query::default() };
             let keys = table.tree().iter().filter_map(|entry| Some(format!("n/{}", str::from_utf8(entry.path).ok()?)));
             let [mut expected, mut actual] = [(); 2].map(|()| Page::new(query.clone()));
             for key in keys.collect::<BTreeSet<_>>() {
@@ -303,7 +305,8 @@ mod tests {
             parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let mut page = Page::new(Query::parse(&parameters).expect("a valid query"));
         for key in ["a", "b/1", "b/2", "b/c/3", "c&d", "e/1", "f"] {
-            let (etag, modified) = ("00".to_owned(), "2026-01-01T00:00:00.000Z".to_owned());
+            let etag = "00".to_owned();
+            let modified = "2026-01-01T00:00:00.000Z".to_owned();
             page.add(Object { key: key.to_owned(), size_bytes: 1, etag, modified });
         }
         let next = page.is_full().then(|| page.last_key.clone());
@@ -317,7 +320,8 @@ mod tests {
                 parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
             let mut page = Page::new(Query::parse(&parameters)?);
             for key in ["a b", "c\u{1}"] {
-                let (etag, modified) = ("00".to_owned(), String::new());
+                let etag = "00".to_owned();
+                let modified = String::new();
                 page.add(Object { key: key.to_owned(), size_bytes: 1, etag, modified });
             }
             Ok::<_, S3Error>(page.to_xml("velo"))
@@ -359,7 +363,8 @@ mod tests {
         let (keys, folders, _) = page(&[("delimiter", "/"), ("prefix", "b/")]);
         assert_eq!((keys, folders), (vec!["b/1".to_owned(), "b/2".into()], vec!["b/c/".to_owned()]));
         for delimiter in ["", "/"] {
-            let (mut next, mut seen) = (Some(String::new()), Vec::new());
+            let mut next = Some(String::new());
+            let mut seen = Vec::new();
             while let Some(after) = next {
                 let result = page(&[
                     ("list-type", "2"),

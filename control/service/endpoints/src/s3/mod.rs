@@ -215,7 +215,8 @@ impl Endpoint {
         mut headers: HeaderMap,
         body: Body,
     ) -> Result<Response, S3Error> {
-        let (path, query) = (uri.path(), uri.query().unwrap_or_default());
+        let path = uri.path();
+        let query = uri.query().unwrap_or_default();
         let header_bytes: usize =
             headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
         if header_bytes + path.len() + query.len() > MAX_HEAD_BYTES {
@@ -237,7 +238,8 @@ impl Endpoint {
             Some(bucket) => (bucket.as_str(), path),
             None => path.split_once('/').unwrap_or((path, "")),
         };
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
         let mut parameters = signature::parse_query(query);
         parameters.retain(|(name, _)| !signature::is_signature_parameter(name) && name != "x-id");
         presigned::restore_headers(&mut parameters, &mut headers)?;
@@ -262,7 +264,8 @@ impl Endpoint {
     ) -> Result<Authorization, S3Error> {
         let settings = &*self.settings;
         let credentials = |access_key: &String, secret_key: &String, may_write| {
-            let (access_key, secret_key) = (access_key.clone(), secret_key.clone());
+            let access_key = access_key.clone();
+            let secret_key = secret_key.clone();
             (!secret_key.is_empty()).then_some(Credentials { access_key, secret_key, may_write })
         };
         let read_key = credentials(&settings.access_key, &settings.secret_key, false);

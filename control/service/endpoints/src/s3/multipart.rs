@@ -257,8 +257,10 @@ impl MultipartUploads {
             ["prefix", "delimiter", "key-marker", "upload-id-marker"]
                 .map(|name| request.parameter(name).unwrap_or_default());
         let max_uploads = request.number("max-uploads")?.unwrap_or(MAX_LISTED).min(MAX_LISTED);
-        let (mut uploads, mut folders) = (Vec::new(), Vec::new());
-        let (mut last, mut is_truncated) = ((key_marker, id_marker), false);
+        let mut uploads = Vec::new();
+        let mut folders = Vec::new();
+        let mut last = (key_marker, id_marker);
+        let mut is_truncated = false;
         let open = self.open.lock();
         for ((key, id), upload) in open.range((prefix.max(key_marker).to_owned(), String::new())..) {
             let Some(rest) = key.strip_prefix(prefix) else { break };
@@ -339,7 +341,8 @@ impl Upload {
             let reason = format!("the checksum of the object does not match {}", expected.algorithm.header());
             return Err(S3Error::new(Code::BadDigest, reason));
         }
-        let (etag, mut headers) = (list.etag(), self.metadata.clone());
+        let etag = list.etag();
+        let mut headers = self.metadata.clone();
         headers.extend(checksum.iter().flat_map(Checksum::object_headers));
         node.uploads()
             .put(&request.key, content, Attributes { etag: etag.clone(), headers }, condition)

@@ -34,7 +34,8 @@ impl From<UploadError> for S3Error {
 pub(super) fn format_time(ms: u64) -> String {
     let time = time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(ms) * 1_000_000);
     let time = time.unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
-    let (date, clock) = (time.date(), time.time());
+    let date = time.date();
+    let clock = time.time();
     format!(
         "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
         date.year(),
@@ -57,7 +58,8 @@ pub(super) async fn list(node: &dyn S3Node, request: &Request, query: Query) -> 
         |listed: ListedName| (format!("{}{}", listed.name, if listed.is_tree { "/" } else { "" }), listed);
     let mut names: Vec<(String, ListedName)> = names.into_iter().map(with_prefix).collect();
     names.sort_by(|(a, _), (b, _)| a.cmp(b));
-    let (mut rest, mut page) = (names.as_slice(), Page::new(query.clone()));
+    let mut rest = names.as_slice();
+    let mut page = Page::new(query.clone());
     while let [(first, _), ..] = rest {
         // One name can be a prefix of another. Their keys interleave, so they are sorted together.
         let (group, others) =
@@ -123,7 +125,8 @@ pub(super) async fn get(node: &dyn S3Node, request: &Request) -> Result<Response
     let object = object.ok_or_else(|| {
         S3Error::new(Code::NoSuchKey, format!("`{key}` matches no name or file in the cluster"))
     })?;
-    let (mut head, size) = (object_headers(&object), object.content.size_bytes);
+    let mut head = object_headers(&object);
+    let size = object.content.size_bytes;
     let range = match evaluate(&request.headers, &head, Some(object.content.blob)) {
         Outcome::Failed => return Err(UploadError::ConditionFailed.into()),
         Outcome::NotModified => return Ok((StatusCode::NOT_MODIFIED, head).into_response()),

@@ -198,7 +198,8 @@ impl Endpoint {
             })?;
             let chunks = read.map_err(|failure| (!failure.is_changed).then(|| failure.error.into()))?;
             // The object may have been replaced.
-            let (heads, path) = (Arc::clone(&self.heads), format!("{}/{}", bucket.name(), request.key));
+            let heads = Arc::clone(&self.heads);
+            let path = format!("{}/{}", bucket.name(), request.key);
             Body::from_stream(chunks.inspect_err(move |_| heads.invalidate(&path)))
         };
         let mut response = (status, body).into_response();

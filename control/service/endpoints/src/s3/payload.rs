@@ -161,7 +161,8 @@ impl ChunkDecoder {
             }
             DecoderState::Trailer => {
                 let (name, value) = line.split_once(':').ok_or_else(|| malformed("a trailer has no name"))?;
-                let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
+                let name = name.trim().to_ascii_lowercase();
+                let value = value.trim();
                 if name != "x-amz-trailer-signature" {
                     self.trailers.push((name, value.to_owned()));
                 } else if let Some(chain) = &mut self.verifier {
@@ -240,7 +241,8 @@ impl Payload {
         headers: &HeaderMap,
         required: Algorithm,
     ) -> Result<ReceivedBody, S3Error> {
-        let (size_bytes, fields) = (self.length(headers)?, self.checksum_fields(headers));
+        let size_bytes = self.length(headers)?;
+        let fields = self.checksum_fields(headers);
         let signed_hash =
             Some(self.auth.payload_hash.clone()).filter(|hash| !self.is_chunked() && hash != UNSIGNED);
         let mut reported = self.default_checksum;
@@ -275,7 +277,8 @@ impl Payload {
     async fn decode_into(self, spool: &mut Spool, size_bytes: u64) -> Result<Vec<(String, String)>, S3Error> {
         let is_signed = self.auth.chunk_verifier.is_some();
         let mut decoder = self.is_chunked().then(|| ChunkDecoder::new(self.auth.chunk_verifier));
-        let (mut received_bytes, mut data) = (0, self.body.into_data_stream());
+        let mut received_bytes = 0;
+        let mut data = self.body.into_data_stream();
         while let Some(bytes) = data.next().await {
             let bytes = bytes.map_err(|_| S3Error::new(Code::IncompleteBody, "the body ended early"))?;
             let content = match &mut decoder {

@@ -29,7 +29,8 @@ pub(super) async fn put(
     payload: Payload,
 ) -> Result<Response, S3Error> {
     check_key(&request.key)?;
-    let (condition, mut headers) = (write_condition(request)?, metadata::extract(&request.headers)?);
+    let condition = write_condition(request)?;
+    let mut headers = metadata::extract(&request.headers)?;
     let _charge = admit(node, caller, &request.key, 0..payload.length(&request.headers)?).await?;
     let file = node.incoming().file()?;
     let received = payload.receive((&file, 0), &request.headers, Algorithm::Md5).await?;

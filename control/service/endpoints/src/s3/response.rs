@@ -41,7 +41,8 @@ pub(super) fn header_map(pairs: impl IntoIterator<Item = (String, String)>) -> H
 
 /// Converts the bucket's response into a response for the client.
 pub(super) fn proxy_response(upstream: reqwest::Response) -> Response {
-    let (status, mut headers) = (upstream.status(), upstream.headers().clone());
+    let status = upstream.status();
+    let mut headers = upstream.headers().clone();
     for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
         headers.remove(name);
     }

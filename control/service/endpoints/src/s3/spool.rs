@@ -55,7 +55,9 @@ impl Spool {
 
     async fn flush(&mut self) -> Result<(), S3Error> {
         let mut hashers = (&mut self.pending).await.map_err(write_error)?;
-        let (file, offset, bytes) = (Arc::clone(&self.file), self.offset, std::mem::take(&mut self.buffer));
+        let file = Arc::clone(&self.file);
+        let offset = self.offset;
+        let bytes = std::mem::take(&mut self.buffer);
         self.offset += bytes.len() as u64;
         let task = velo_runtime::spawn_blocking(move || {
             hashers.values_mut().for_each(|hasher| hasher.update(&bytes));

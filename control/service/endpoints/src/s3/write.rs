@@ -113,7 +113,8 @@ impl Endpoint {
         let operation =
             Operation::parse(request).ok_or_else(|| not_implemented("support this S3 operation"))?;
         operation.authorize(caller, request)?;
-        let (payload, is_change) = (Payload::new(auth, body), operation.changes_objects(request));
+        let payload = Payload::new(auth, body);
+        let is_change = operation.changes_objects(request);
         if is_change {
             caller.log_as(Kind::Upload);
         }
@@ -147,7 +148,9 @@ impl Endpoint {
             Operation::CompleteMultipart => {
                 let list =
                     payload.into_part_list().receive_xml(node.incoming().file()?, &request.headers).await?;
-                let (list, endpoint, request) = (PartList::parse(&list)?, self.clone(), request.clone());
+                let list = PartList::parse(&list)?;
+                let endpoint = self.clone();
+                let request = request.clone();
                 let completion =
                     async move { endpoint.multipart.complete(&*endpoint.node, &request, &list).await };
                 Ok(spawn_with_keep_alive(completion).await)
@@ -198,7 +201,9 @@ mod tests {
     fn parses_operations_from_method_and_parameters() {
         let parse = |method: Method, key: &str, parameters: &[(&str, &str)]| {
             let parameters = parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-            let (bucket, key, headers) = ("b".to_owned(), key.to_owned(), HeaderMap::new());
+            let bucket = "b".to_owned();
+            let key = key.to_owned();
+            let headers = HeaderMap::new();
             Operation::parse(&Request {
                 method,
                 bucket,

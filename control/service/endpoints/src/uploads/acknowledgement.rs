@@ -81,7 +81,8 @@ pub(super) async fn request_until_copied(
     node: NodeId,
     request: UploadRequest,
 ) -> Result<(), Failure> {
-    let (peers, request) = (replica.cluster.peers(), PeerRequest::Upload(request));
+    let peers = replica.cluster.peers();
+    let request = PeerRequest::Upload(request);
     loop {
         match peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
             Ok(PeerResponse::Upload(UploadResponse::Done | UploadResponse::Copied(true))) => return Ok(()),

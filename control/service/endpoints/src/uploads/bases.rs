@@ -153,7 +153,8 @@ impl Bases {
         if self.foreign_state(name).is_none() {
             return Ok(());
         }
-        let (this, name) = (Arc::clone(self), name.clone());
+        let this = Arc::clone(self);
+        let name = name.clone();
         uninterrupted(async move {
             let _guard = this.changing.lock(name.as_str()).await;
             // The value may be a publication whose record has not arrived. Mistaking it for a base loses no

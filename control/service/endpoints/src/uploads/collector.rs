@@ -71,7 +71,8 @@ struct References {
 
 impl Collector {
     pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, core: &Core) -> Self {
-        let (policies, rollouts) = (core.replication.policies.clone(), Arc::clone(&core.rollouts));
+        let policies = core.replication.policies.clone();
+        let rollouts = Arc::clone(&core.rollouts);
         let history = Arc::clone(&core.retention.history);
         Self {
             bases: Arc::clone(&reader.bases),
@@ -87,7 +88,8 @@ impl Collector {
 
     /// Collects after each change, until no unused pin is left. Never returns.
     pub(super) async fn collect_loop(&self) {
-        let (mut collected, mut pause) = (None, INTERVAL);
+        let mut collected = None;
+        let mut pause = INTERVAL;
         loop {
             tokio::time::sleep(pause).await;
             let fingerprint = Some(self.fingerprint());
@@ -112,7 +114,8 @@ impl Collector {
     }
 
     fn fingerprint(&self) -> impl PartialEq + use<> {
-        let (journals, pins) = (self.bases.replica.storage.journals().digest(), self.pins.idle_count());
+        let journals = self.bases.replica.storage.journals().digest();
+        let pins = self.pins.idle_count();
         let names = self.bases.names.refs().digest(now_ms());
         let conflicts = self.bases.names.refs().conflicted().count();
         let retained = self.retained();
@@ -151,7 +154,8 @@ impl Collector {
     }
 
     fn references(&self) -> References {
-        let (node, mut found) = (self.bases.replica.cluster.node, References::default());
+        let node = self.bases.replica.cluster.node;
+        let mut found = References::default();
         found.roots.extend(self.policies.lock().iter().map(|(id, ..)| *id));
         found.roots.extend(self.bases.names.refs().iter_live().filter_map(|state| state.current.id()));
         let conflicted = Vec::from_iter(self.bases.names.refs().conflicted().cloned());
@@ -197,8 +201,8 @@ impl Collector {
         self.pin_bases(&references).await?;
         self.restore(&references.roots).await?;
         let References { objects: mut needed, small, roots, published, own_published, .. } = references;
-        let (mut packed, mut containers) =
-            (HashSet::new(), Vec::from_iter(roots.iter().map(|root| root.blob)));
+        let mut packed = HashSet::new();
+        let mut containers = Vec::from_iter(roots.iter().map(|root| root.blob));
         let (pinned, unpinned): (Vec<ObjectId>, Vec<ObjectId>) = roots
             .iter()
             .filter(|root| root.kind == ObjectKind::Tree)

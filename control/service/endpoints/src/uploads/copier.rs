@@ -91,10 +91,12 @@ impl Copier {
 
     /// Fetches new objects from their writers. Never returns.
     pub(super) async fn copy_loop(&self) {
-        let (mut copied, mut pause) = (HashMap::new(), INTERVAL);
+        let mut copied = HashMap::new();
+        let mut pause = INTERVAL;
         loop {
             velo_runtime::tick(pause).await;
-            let (started, mut batches) = (Instant::now(), BTreeMap::<NodeId, Vec<SizedBlob>>::new());
+            let started = Instant::now();
+            let mut batches = BTreeMap::<NodeId, Vec<SizedBlob>>::new();
             let digest =
                 |name: RefName| (name.clone(), self.bases.replica.storage.read(&name, Journal::digest));
             let digests: HashMap<RefName, u128> = self.names().into_iter().map(digest).collect();

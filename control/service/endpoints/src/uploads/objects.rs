@@ -42,8 +42,8 @@ impl Uploads {
             return Err(UploadError::Invalid(format!("`{key}` ends with a slash, so it must be empty")));
         }
         let (name, relative) = split_writable(key)?.unzip();
-        let (key, source) =
-            (relative.unwrap_or(key).to_owned(), Source::Writer(self.bases.replica.cluster.node));
+        let key = relative.unwrap_or(key).to_owned();
+        let source = Source::Writer(self.bases.replica.cluster.node);
         let modified_ms = match name.clone() {
             Some(name) => {
                 self.write(name, key.clone(), KeyState::Object(content, attributes.clone()), condition)
@@ -170,7 +170,8 @@ impl Uploads {
         filter: impl Fn(&str, bool) -> bool,
     ) -> Result<Vec<ListedName>, UploadError> {
         self.wait_until_ready().await?;
-        let (journals, refs) = (self.bases.replica.storage.journals(), self.bases.names.refs());
+        let journals = self.bases.replica.storage.journals();
+        let refs = self.bases.names.refs();
         let mut names = Vec::new();
         for state in refs.iter_live() {
             let name = &state.current.record.name;

@@ -109,7 +109,9 @@ impl Pins {
     /// Marks the pins that are not `needed`. Returns their number, and those that earlier calls have marked
     /// for at least `grace`.
     pub(super) fn mark_unused(&self, needed: &HashSet<BlobId>, grace: Duration) -> (usize, Vec<BlobId>) {
-        let (now, mut count, mut expired) = (Instant::now(), 0, Vec::new());
+        let now = Instant::now();
+        let mut count = 0;
+        let mut expired = Vec::new();
         for (blob, state) in self.states.lock().iter_mut() {
             let since = state.unused_since.take();
             if state.leases == 0 && !needed.contains(blob) {

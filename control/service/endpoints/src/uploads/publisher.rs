@@ -99,7 +99,8 @@ impl Publisher {
         access: Arc<Access>,
         handover: Arc<Handover>,
     ) -> Self {
-        let (bases, builds) = (Arc::clone(&reader.bases), Semaphore::new(CONCURRENT_BUILDS));
+        let bases = Arc::clone(&reader.bases);
+        let builds = Semaphore::new(CONCURRENT_BUILDS);
         Self {
             bases,
             reader,
@@ -153,7 +154,8 @@ impl Publisher {
 
     /// Returns the names that lack some of their uploads and pass the filter.
     pub(super) fn outdated(&self, filter: impl Fn(&RefName, &Journal) -> bool) -> Vec<RefName> {
-        let (nodes, journals) = (self.nodes(), self.bases.replica.storage.journals());
+        let nodes = self.nodes();
+        let journals = self.bases.replica.storage.journals();
         let refs = self.bases.names.refs();
         let outdated = journals.iter().filter(|(name, journal)| {
             filter(name, journal)
@@ -249,7 +251,8 @@ impl Publisher {
         if std::mem::replace(&mut runs.is_running, true) {
             return;
         }
-        let (this, name) = (Arc::clone(self), name.clone());
+        let this = Arc::clone(self);
+        let name = name.clone();
         velo_runtime::spawn(async move {
             let _permit = this.builds.acquire().await;
             let started = Instant::now();
@@ -274,7 +277,8 @@ impl Publisher {
         let Bases { replica, names, .. } = &*self.bases;
         for _ in 0..MAX_ATTEMPTS {
             self.bases.rebase(name).await?;
-            let (nodes, history) = (self.nodes(), history(&names.refs(), name).to_vec());
+            let nodes = self.nodes();
+            let history = history(&names.refs(), name).to_vec();
             let current = history.first().map_or(Version { id: None, number: 0 }, Version::from);
             let base_time = || replica.storage.read(name, |journal| Some(journal.base()?.timestamp));
             let based_at = base_time();
@@ -380,8 +384,11 @@ impl Publisher {
 
     /// Returns the names that this node leads and must publish, and updates the metrics.
     fn scan(&self, mut previous: HashMap<RefName, Pending>, now: Instant) -> HashMap<RefName, Pending> {
-        let (nodes, journals) = (self.nodes(), self.bases.replica.storage.journals());
-        let (mut pending, mut objects, mut outdated) = (HashMap::new(), 0, 0);
+        let nodes = self.nodes();
+        let journals = self.bases.replica.storage.journals();
+        let mut pending = HashMap::new();
+        let mut objects = 0;
+        let mut outdated = 0;
         for (name, journal) in journals.iter() {
             let status = self.status(name, journal, history(&self.bases.names.refs(), name), &nodes);
             objects += journal.object_count() as i64;

@@ -99,7 +99,8 @@ impl Replica {
 
     /// Returns the other nodes that are expected to respond.
     pub(super) fn responsive(&self) -> BTreeSet<NodeId> {
-        let (mut nodes, mut peers) = (self.members(), self.peers.lock());
+        let mut nodes = self.members();
+        let mut peers = self.peers.lock();
         peers.newcomers.retain(|node, since| since.elapsed() < NEWCOMER_LIFETIME && !nodes.contains(node));
         nodes.extend(peers.newcomers.keys());
         &nodes - &peers.lagging
@@ -111,7 +112,8 @@ impl Replica {
         node: NodeId,
         request: UploadRequest,
     ) -> Result<UploadResponse, UploadError> {
-        let (request, started) = (PeerRequest::Upload(request), Instant::now());
+        let request = PeerRequest::Upload(request);
+        let started = Instant::now();
         let mut delays = RETRY_DELAYS_MS.into_iter();
         loop {
             let error = match self.cluster.peers().request(node, &request, CALL_TIMEOUT).await {

@@ -61,8 +61,9 @@ impl Uploads {
     /// Loads the stored journals.
     #[boxed]
     pub async fn load(core: &Core) -> Result<Arc<Self>, VelodError> {
-        let (cluster, names, transfers) =
-            (Arc::clone(&core.cluster), Arc::clone(&core.names), Arc::clone(&core.transfers));
+        let cluster = Arc::clone(&core.cluster);
+        let names = Arc::clone(&core.names);
+        let transfers = Arc::clone(&core.transfers);
         let velod = cluster.peers().velod;
         let replica = Arc::new(Replica::new(cluster, Storage::load(velod.clone()).await?));
         let bases =
@@ -210,7 +211,8 @@ impl Uploads {
         if !self.has_uploads(&change.name).await? {
             return Ok(Some(self.bases.names.change_ref(change).await?));
         }
-        let (this, name) = (Arc::clone(self), change.name.clone());
+        let this = Arc::clone(self);
+        let name = change.name.clone();
         uninterrupted(async move {
             if change.expect.is_some() {
                 // Earlier uploads must fail the comparison, and later ones must survive.

@@ -161,7 +161,8 @@ async fn changes_of_the_name_are_ordered_with_uploads() {
 #[tokio::test]
 async fn a_name_that_cannot_be_published_is_removed_without_an_error() {
     let (nodes, _) = cluster(1, None).await;
-    let (node, uploads) = (&nodes[0], &nodes[0].services.uploads);
+    let node = &nodes[0];
+    let uploads = &nodes[0].services.uploads;
     // In the second round, the name has a history.
     for _ in 0..2 {
         let content = SizedBlob { blob: BlobId::of(b"right"), size_bytes: 5 };

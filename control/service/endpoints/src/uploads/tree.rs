@@ -80,7 +80,8 @@ fn entries<'a>(base: &'a Root, changes: &'a [Arc<Hashed>]) -> Vec<(Entry<'a>, So
     entries.extend(changes.iter().filter_map(|record| {
         let (key, SizedBlob { blob, size_bytes }, _) = record.object().filter(|(key, ..)| key.len() > 1)?;
         let kind = if key.ends_with('/') { EntryKind::Directory } else { EntryKind::File };
-        let (path, readers) = (key_path(key).as_bytes(), Readers::Everybody);
+        let path = key_path(key).as_bytes();
+        let readers = Readers::Everybody;
         Some((
             Entry { path, kind, blob, size_bytes, mtime_ns: 0, readers },
             Source::Writer(record.timestamp.node),
@@ -99,7 +100,8 @@ async fn prefetch(
     reader: &ObjectReader,
     entries: &[(Entry<'_>, Source)],
 ) -> Result<Vec<BlobId>, UploadError> {
-    let (mut by_writer, mut seen) = (BTreeMap::<NodeId, Vec<SizedBlob>>::new(), HashSet::new());
+    let mut by_writer = BTreeMap::<NodeId, Vec<SizedBlob>>::new();
+    let mut seen = HashSet::new();
     for (entry, source) in entries {
         if let Source::Writer(node) = source
             && entry.is_packed()

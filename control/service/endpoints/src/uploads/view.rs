@@ -100,7 +100,8 @@ impl Root {
     /// Returns whether `key` is the marker of a directory.
     pub(super) fn has_folder(&self, key: &str) -> bool {
         let (Self::Tree(_, table), true) = (self, key.ends_with('/')) else { return false };
-        let (tree, path) = (table.tree(), key_path(key).as_bytes());
+        let tree = table.tree();
+        let path = key_path(key).as_bytes();
         path.is_empty()
             || !tree.under(path).is_empty()
             || tree.find(path).is_some_and(|entry| !entry.has_content())

@@ -61,15 +61,18 @@ impl Writer {
         state: KeyState,
         condition: &Condition,
     ) -> Result<u64, UploadError> {
-        let (bases, replica) = (&self.bases, &self.bases.replica);
+        let bases = &self.bases;
+        let replica = &self.bases.replica;
         if bases.names.is_fenced(name) {
             return Err(UploadError::Invalid(format!(
                 "`{name}` is in `names.fenced`: upload to another name, and then use `velo ref set`"
             )));
         }
         let _guard = self.keys.lock(&format!("{name}{key}")).await;
-        let (is_conditional, is_deletion) = (*condition != Condition::None, state == KeyState::Deleted);
-        let (started, mut conflict) = (Instant::now(), None);
+        let is_conditional = *condition != Condition::None;
+        let is_deletion = state == KeyState::Deleted;
+        let started = Instant::now();
+        let mut conflict = None;
         let (view, timestamp) = loop {
             bases.rebase(name).await?;
             // This is read before the object, so that a write in between fails the reservation.

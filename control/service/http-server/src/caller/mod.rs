@@ -213,7 +213,8 @@ impl Caller {
     }
 
     fn write_line(&self, status: Option<StatusCode>) {
-        let (audit, mut notes) = (&self.access().audit, self.0.notes.lock());
+        let audit = &self.access().audit;
+        let mut notes = self.0.notes.lock();
         let (kind, result) = match status {
             Some(StatusCode::UNAUTHORIZED) if notes.is_unauthenticated => (Kind::Read, "denied"),
             Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => (Kind::Refusal, "denied"),

@@ -148,7 +148,8 @@ impl Access {
     #[boxed]
     pub async fn check(self: &Arc<Self>, upstream: &Upstream, caller: &Caller, is_first: bool) -> Verdict {
         let authorization = caller.authorization.as_ref();
-        let (key, head) = (self.permit(upstream, authorization).grant, self.head(upstream));
+        let key = self.permit(upstream, authorization).grant;
+        let head = self.head(upstream);
         let session = self.sessions.lock().get(&key).copied().filter(|_| !is_first);
         // A remembered caller may rely on the public grant, which ends with its head.
         if let Some(session) = session.filter(|session| session.started.elapsed() < SESSION)
@@ -208,8 +209,8 @@ impl Access {
         let (Some(authorization), time_ms) = (authorization, now_ms()) else {
             return self.ask_anonymously(&upstream).await;
         };
-        let (permit, verdict) =
-            (self.permit(&upstream, Some(&authorization)), self.probe(&upstream, Some(&authorization)).await);
+        let permit = self.permit(&upstream, Some(&authorization));
+        let verdict = self.probe(&upstream, Some(&authorization)).await;
         let has_grant = async || {
             self.records
                 .local_grant(permit)
@@ -223,7 +224,9 @@ impl Access {
     }
 
     async fn ask_anonymously(&self, upstream: &Upstream) -> Verdict {
-        let (time_ms, head, verdict) = (now_ms(), self.head(upstream), self.probe(upstream, None).await);
+        let time_ms = now_ms();
+        let head = self.head(upstream);
+        let verdict = self.probe(upstream, None).await;
         self.store(self.permit(upstream, None), time_ms, &verdict, head).await;
         verdict
     }
@@ -276,8 +279,8 @@ impl Access {
 
     /// Applies the caller's own grant, the public one, the caller's last refusal, or else the operator's secret.
     async fn recall(&self, upstream: &Upstream, caller: &Caller) -> Option<Verdict> {
-        let (authorization, public) =
-            (caller.authorization.as_ref(), Some(Decision::Admitted(self.head(upstream))));
+        let authorization = caller.authorization.as_ref();
+        let public = Some(Decision::Admitted(self.head(upstream)));
         let own = self.decision(upstream, authorization).await;
         let is_granted = match authorization {
             Some(_) => own == Some(Decision::Admitted(None)) || self.decision(upstream, None).await == public,

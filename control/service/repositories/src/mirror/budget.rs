@@ -115,7 +115,8 @@ impl Budget {
         }
         self.record_use(name);
         if let Some(node) = first_node().filter(|node| *node != self.cluster.node) {
-            let (client, request) = (Arc::clone(&self.client), RepositoryRequest::Used(name.clone()));
+            let client = Arc::clone(&self.client);
+            let request = RepositoryRequest::Used(name.clone());
             velo_runtime::spawn(async move { client.request(node, request, CALL_TIMEOUT).await });
         }
     }
@@ -137,7 +138,8 @@ impl Budget {
 
     /// Removes the unused ones of these mirrors until the others fit.
     pub(super) async fn enforce(self: Arc<Self>, names: Vec<RepositoryName>) {
-        let (registry, uptime) = (Arc::clone(&self.primary.registry), self.started.elapsed());
+        let registry = Arc::clone(&self.primary.registry);
+        let uptime = self.started.elapsed();
         let measure = move |name: RepositoryName| {
             let repository = registry.get_or_insert(&name);
             let is_deleted = repository

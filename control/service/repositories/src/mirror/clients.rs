@@ -102,10 +102,8 @@ impl Clients {
     /// Returns refs that are at most as old as the mirror's settings allow. Equal requests share a listing.
     #[boxed]
     pub async fn list(self: &Arc<Self>, upstream: &Upstream, request: ListingRequest) -> Listing {
-        let (key, max_age) = (
-            (upstream.name.clone(), request.digest),
-            Duration::from_secs(upstream.source.settings.max_age_s),
-        );
+        let key = (upstream.name.clone(), request.digest);
+        let max_age = Duration::from_secs(upstream.source.settings.max_age_s);
         let pushed_at = self.mirrors.registry.get_or_insert(&upstream.name).state.lock().pushed_at;
         if let Some((_, reply)) =
             self.kept.lock().get(&key).filter(|(at, _)| at.elapsed() < max_age && Some(*at) > pushed_at)
@@ -116,7 +114,8 @@ impl Clients {
     }
 
     async fn ask_forge(self: Arc<Self>, upstream: Upstream, request: ListingRequest) -> Listing {
-        let (ListingRequest { headers, body, digest, prefixes }, started) = (request, Instant::now());
+        let ListingRequest { headers, body, digest, prefixes } = request;
+        let started = Instant::now();
         let request = ForgeRequest::upload_pack(&upstream.url, headers, body);
         let reply = match self.mirrors.forges.fetch(request, LISTING_TIMEOUT).await {
             Ok(reply) if reply.signal() != Signal::Up => return Listing::Unavailable,
@@ -149,7 +148,8 @@ impl Clients {
         selection: Option<Selection>,
         mut remote: RemoteRefs,
     ) {
-        let (git, selected) = (self.git(upstream), selection.clone());
+        let git = self.git(upstream);
+        let selected = selection.clone();
         let compare = move || {
             let mut local =
                 selected.as_ref().map_or_else(|| git.refs(None), |selection| git.selected_refs(selection))?;
@@ -167,13 +167,15 @@ impl Clients {
         };
         // Without a copy, any request creates the mirror.
         let names: Vec<String> = blocking(compare).await.unwrap_or_else(|_| vec!["HEAD".to_owned()]);
-        let (mut all, now) = (self.lagging.lock(), Instant::now());
+        let mut all = self.lagging.lock();
+        let now = Instant::now();
         let mut lagging = all.remove(&upstream.name).unwrap_or_default();
         lagging.retain(|name, _| selection.as_ref().is_some_and(|selection| !selection.covers(name)));
         lagging.extend(names.into_iter().map(|name| (name, now)));
         if !lagging.is_empty() {
             all.insert(upstream.name.clone(), lagging);
-            let (this, upstream) = (Arc::clone(self), upstream.clone());
+            let this = Arc::clone(self);
+            let upstream = upstream.clone();
             velo_runtime::spawn(async move {
                 this.catch_ups.run(upstream.name.clone(), Arc::clone(&this).catch_up(upstream)).await
             });
@@ -226,7 +228,8 @@ impl Clients {
             waits.insert(key.clone(), since);
             since
         };
-        let (this, upstream) = (Arc::clone(self), upstream.clone());
+        let this = Arc::clone(self);
+        let upstream = upstream.clone();
         let update = velo_runtime::spawn(async move {
             let is_updated = Arc::clone(&this).update(upstream, Part::Selected(selection)).await;
             this.waits.lock().remove(&key);

@@ -68,7 +68,9 @@ impl Downloads {
         let mut missing = missing_objects(git, oids).await?;
         // The download of another update may fail, so its objects are checked again.
         while !missing.is_empty() {
-            let ((done, is_done), mut own, mut others) = (watch::channel(()), Vec::new(), Vec::new());
+            let (done, is_done) = watch::channel(());
+            let mut own = Vec::new();
+            let mut others = Vec::new();
             {
                 let mut running = self.running.lock();
                 running.retain(|_, download| download.has_changed().is_ok());

@@ -130,7 +130,8 @@ impl Fetcher {
         upstream: &Upstream,
         files: Vec<LfsPointer>,
     ) -> Result<Position, Failure> {
-        let (this, upstream) = (Arc::clone(self), upstream.clone());
+        let this = Arc::clone(self);
+        let upstream = upstream.clone();
         let download =
             velo_runtime::spawn(
                 async move { this.fetch_lfs_files(&upstream, files, Urgency::Requested).await },
@@ -192,11 +193,13 @@ impl Fetcher {
             }
         }
         self.lister.check_route(&upstream).await?;
-        let (_permit, started) = (self.downloads.permit().await, Instant::now());
-        let (result, repository) = (self.create(&upstream).await, self.primary.registry.get_or_insert(name));
+        let _permit = self.downloads.permit().await;
+        let started = Instant::now();
+        let result = self.create(&upstream).await;
+        let repository = self.primary.registry.get_or_insert(name);
         if let Err(error) = result {
-            let (failure, delay) =
-                (Failure::from(error), MIN_RETRY_DELAY.max(started.elapsed() * RETRY_FACTOR));
+            let failure = Failure::from(error);
+            let delay = MIN_RETRY_DELAY.max(started.elapsed() * RETRY_FACTOR);
             self.report(&repository, &failure);
             *self.last_failed_creation.lock() = Some((name.clone(), Instant::now()));
             self.failed_creations.lock().insert(name.clone(), (Instant::now() + delay, failure.clone()));
@@ -264,7 +267,8 @@ impl Fetcher {
         if !changes.is_empty() || target != logged_head {
             let refs: BTreeMap<_, _> =
                 changes.iter().map(|change| (change.name.clone(), change.new)).collect();
-            let (git, head) = (repository.git.clone(), target.clone());
+            let git = repository.git.clone();
+            let head = target.clone();
             blocking(move || {
                 // With the present values as the baseline, none of them is kept as a conflict.
                 let baseline = &git.refs(Some(&Vec::from_iter(refs.keys().map(String::as_str))))?;

@@ -81,7 +81,8 @@ pub(super) fn http_error(error: reqwest::Error) -> RepositoryError {
 
 /// Decodes the JSON body of a successful response.
 pub(super) async fn read_json<T: DeserializeOwned>(mut response: Response) -> Result<T, RepositoryError> {
-    let (url, mut body) = (redact_url(response.url().as_str()), Vec::new());
+    let url = redact_url(response.url().as_str());
+    let mut body = Vec::new();
     if !response.status().is_success() {
         return Err(RepositoryError::Forge(format!("{url} responded with {}", response.status())));
     }
@@ -134,7 +135,8 @@ pub(super) async fn download_lfs_file(
     upstream: &Upstream,
     (file, download): (LfsPointer, Download),
 ) -> Result<(), RepositoryError> {
-    let (mut request, headers) = (client().get(&download.href), download.header.unwrap_or_default());
+    let mut request = client().get(&download.href);
+    let headers = download.header.unwrap_or_default();
     if origin(&download.href) == origin(&upstream.url)
         && !headers.keys().any(|name| name.eq_ignore_ascii_case("authorization"))
     {
@@ -142,7 +144,8 @@ pub(super) async fn download_lfs_file(
     }
     let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
     let mut response = request.send().await.and_then(Response::error_for_status).map_err(http_error)?;
-    let (mut temporary, mut received) = (tokio::fs::File::from_std(tempfile::tempfile_in(git.dir())?), 0);
+    let mut temporary = tokio::fs::File::from_std(tempfile::tempfile_in(git.dir())?);
+    let mut received = 0;
     while received <= file.size_bytes
         && let Some(chunk) = response.chunk().await.map_err(http_error)?
     {

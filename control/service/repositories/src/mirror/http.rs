@@ -85,8 +85,8 @@ fn no_response(url: &str, time: Duration) -> Failure {
 async fn read(url: &str, mut response: Response) -> Result<Reply, Failure> {
     let unreadable =
         |error: BufferError| Failure::new(FailureCode::Busy, format!("cannot read {url}: {error}"));
-    let (mut buffer, mut headers) =
-        (Buffer::new(&BUDGET, MAX_REPLY_BYTES), std::mem::take(response.headers_mut()));
+    let mut buffer = Buffer::new(&BUDGET, MAX_REPLY_BYTES);
+    let mut headers = std::mem::take(response.headers_mut());
     while let Some(chunk) = timeout(STALL_TIMEOUT, response.chunk())
         .await
         .map_err(|_| no_response(url, STALL_TIMEOUT))?
@@ -121,7 +121,8 @@ impl Forges {
     fn new_client() -> Client {
         // Other redirects reach the caller, who knows which credentials another server may see.
         let policy = Policy::custom(|attempt| {
-            let (first, next) = (&attempt.previous()[0], attempt.url());
+            let first = &attempt.previous()[0];
+            let next = attempt.url();
             let is_rename = first.origin() == next.origin()
                 && [first, next].iter().all(|url| url.path().ends_with(FIRST_RESOURCE));
             if is_rename && attempt.previous().len() <= MAX_REDIRECTS {
@@ -141,7 +142,8 @@ impl Forges {
     /// Sends a request, and returns any response. The failure has the code [`FailureCode::NoRoute`].
     #[boxed]
     pub async fn send(&self, request: ForgeRequest<'_>) -> Result<Response, Failure> {
-        let (health, started) = (request.health(), Instant::now());
+        let health = request.health();
+        let started = Instant::now();
         let ForgeRequest { repository, resource, method, headers, body } = request;
         let is_first = resource.starts_with(&FIRST_RESOURCE[1..]);
         let moved = self.moved.lock().get(repository).filter(|_| !is_first).cloned();
@@ -176,7 +178,9 @@ impl Forges {
         mut request: ForgeRequest<'_>,
         patience: Duration,
     ) -> Result<Reply, Failure> {
-        let (url, health, started) = (request.repository, request.health(), Instant::now());
+        let url = request.repository;
+        let health = request.health();
+        let started = Instant::now();
         request.headers.insert("accept-encoding", "gzip".parse().expect("ASCII"));
         let Ok(response) = timeout(patience, self.send(request)).await else {
             health.record(Signal::NoResponse, started);

@@ -58,7 +58,9 @@ pub(super) async fn list_repositories(
 ) -> Result<Vec<Value>, RepositoryError> {
     let url = api_url(kind, &source.settings.url)
         .ok_or_else(|| RepositoryError::Refused("the URL names no organisation".to_owned()))?;
-    let (mut repositories, mut page, mut waits) = (Vec::new(), 1, 0);
+    let mut repositories = Vec::new();
+    let mut page = 1;
+    let mut waits = 0;
     while page <= MAX_PAGES {
         // The link to the next page is not followed, because it could send the token to another host.
         let request = client().get(format!("{url}&page={page}"));

@@ -4,8 +4,8 @@ use velo_git::RemoteUrl;
 
 /// Returns the number of leading segments that a path shares with a source's name, and its URL at that forge.
 fn resolve(path: &[&str], name: &str, url: &str) -> Option<(usize, String)> {
-    let (RemoteUrl { origin, path: base, .. }, name) =
-        (RemoteUrl::parse(url)?, Vec::from_iter(name.split('/')));
+    let RemoteUrl { origin, path: base, .. } = RemoteUrl::parse(url)?;
+    let name = Vec::from_iter(name.split('/'));
     let folders = &path[..path.len() - 1];
     let shared = name.iter().zip(folders).take_while(|(one, other)| one.eq_ignore_ascii_case(other)).count();
     let base: Vec<_> = base.split('/').filter(|segment| !segment.is_empty()).collect();

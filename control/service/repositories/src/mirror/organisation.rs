@@ -61,7 +61,8 @@ async fn reconcile(
     kind: ForgeKind,
     unlisted: &mut HashSet<RepositoryName>,
 ) -> Result<(), RepositoryError> {
-    let (mut listed, mut new) = (HashSet::new(), Vec::new());
+    let mut listed = HashSet::new();
+    let mut new = Vec::new();
     for repository in list_repositories(kind, source, true).await? {
         let Some(name) = source.name_of(prefix, &repository) else {
             tracing::warn!(%repository, "a listed repository has no usable name, and is not mirrored");

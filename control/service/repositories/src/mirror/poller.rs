@@ -74,7 +74,8 @@ struct Poller {
 
 impl Poller {
     async fn follow_sources(&mut self) {
-        let (mirrors, mut replaced) = (&self.mirrors, std::mem::take(&mut self.organisations));
+        let mirrors = &self.mirrors;
+        let mut replaced = std::mem::take(&mut self.organisations);
         mirrors.sources.delete_unused().await;
         let heads = mirrors.sources.heads();
         mirrors.listing_problems.lock().retain(|name, _| heads.iter().any(|(other, _)| other == name));
@@ -102,9 +103,11 @@ impl Poller {
         git: &Git,
         work: fn(&Git) -> Result<(), velo_git::GitError>,
     ) -> impl Future<Output = ()> + use<> {
-        let (git, permits) = (git.clone(), Arc::clone(&self.maintenance));
+        let git = git.clone();
+        let permits = Arc::clone(&self.maintenance);
         async move {
-            let (_permit, dir) = (permits.acquire().await, git.dir().to_owned());
+            let _permit = permits.acquire().await;
+            let dir = git.dir().to_owned();
             if let Err(error) = blocking(move || work(&git)).await {
                 tracing::info!(dir = %dir.display(), %error, "cannot optimise a mirror");
             }
@@ -112,7 +115,8 @@ impl Poller {
     }
 
     fn schedule(&self, schedule: &mut Schedule, upstream: Upstream, head: Head) {
-        let (mirrors, id) = (Arc::clone(&self.mirrors), Some(head.id));
+        let mirrors = Arc::clone(&self.mirrors);
+        let id = Some(head.id);
         if std::mem::replace(&mut schedule.head, id) != id {
             velo_runtime::spawn(Arc::clone(&mirrors.access).renew_public(upstream.clone()));
         }
@@ -155,12 +159,15 @@ async fn poll(mirrors: Arc<Mirrors>, poll_permits: Arc<Semaphore>, maintenance: 
     let mut poller =
         Poller { mirrors: Arc::clone(&mirrors), poll_permits, maintenance, organisations: HashMap::new() };
     let mut schedules: HashMap<RepositoryName, Schedule> = HashMap::new();
-    let (mut budget, mut budgeted_count, mut expiry) = (Recurring::default(), 0, Recurring::default());
+    let mut budget = Recurring::default();
+    let mut budgeted_count = 0;
+    let mut expiry = Recurring::default();
     loop {
         velo_runtime::tick(TICK).await;
         poller.follow_sources().await;
-        let (mut previous, mut cached, node) =
-            (std::mem::take(&mut schedules), Vec::new(), mirrors.cluster.node);
+        let mut previous = std::mem::take(&mut schedules);
+        let mut cached = Vec::new();
+        let node = mirrors.cluster.node;
         // The first node is the same for all mirrors of a source.
         let mut is_first = HashMap::new();
         for (name, head) in mirrors.heads.all().into_iter().filter(|(name, _)| name.is_mirror()) {
@@ -182,7 +189,8 @@ async fn poll(mirrors: Arc<Mirrors>, poll_permits: Arc<Semaphore>, maintenance: 
             poller.schedule(&mut schedule, upstream, head);
             schedules.insert(name, schedule);
         }
-        let (count, access) = (cached.len(), Arc::clone(&mirrors.access));
+        let count = cached.len();
+        let access = Arc::clone(&mirrors.access);
         let interval = if count == budgeted_count { BUDGET_INTERVAL } else { Duration::ZERO };
         if count + budgeted_count > 0
             && budget.start_if_due(interval, Arc::clone(&mirrors.budget).enforce(cached))

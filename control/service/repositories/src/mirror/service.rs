@@ -80,8 +80,8 @@ impl Mirrors {
         records: Arc<RecordStore>,
         takeovers: Arc<Takeovers>,
     ) -> Self {
-        let (Takeovers { heads, client, primary, registry, .. }, forges) =
-            (&*takeovers, Arc::new(Forges::new()));
+        let Takeovers { heads, client, primary, registry, .. } = &*takeovers;
+        let forges = Arc::new(Forges::new());
         let budget = Budget::new(
             settings.on_demand_cache.0,
             Arc::clone(&cluster),
@@ -225,10 +225,12 @@ impl Mirrors {
 
     /// Like [`Self::refresh`], for a part.
     pub(super) async fn update(self: &Arc<Self>, upstream: &Upstream, part: Part) -> Result<(), Failure> {
-        let (this, key, upstream) =
-            (Arc::clone(self), (upstream.name.clone(), part.clone()), upstream.clone());
+        let this = Arc::clone(self);
+        let key = (upstream.name.clone(), part.clone());
+        let upstream = upstream.clone();
         let update = async move {
-            let (started, is_whole) = (Instant::now(), !matches!(part, Part::Selected(_)));
+            let started = Instant::now();
+            let is_whole = !matches!(part, Part::Selected(_));
             this.run(&upstream, Task::Refs(part)).await?;
             if is_whole {
                 this.registry.get_or_insert(&upstream.name).state.lock().refreshed_at = Some(started);
@@ -245,8 +247,8 @@ impl Mirrors {
         {
             return;
         }
-        let (mut nodes, mut zones) =
-            (self.sources.creators(upstream), HashSet::from([self.cluster.profile.zone.clone()]));
+        let mut nodes = self.sources.creators(upstream);
+        let mut zones = HashSet::from([self.cluster.profile.zone.clone()]);
         {
             let roster = self.cluster.roster();
             nodes.retain(|node| {
@@ -370,7 +372,8 @@ impl Mirrors {
 
     /// Waits until the local copy has an update, or its replication fails.
     async fn wait_for(&self, upstream: &Upstream, primary: NodeId, update: Position) -> Result<(), Failure> {
-        let (started, mut has_caught_up) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_caught_up = false;
         while self.is_served_here(upstream) {
             let repository = self.registry.get_or_insert(&upstream.name);
             let mut recent = repository.recent.subscribe();
@@ -455,8 +458,10 @@ enum RequestError {
 /// Checks the credentials, and returns the URL of the repository. The form with `.git` comes first, because
 /// GitLab redirects the other one.
 async fn find_repository(source: &Source) -> Result<String, RepositoryError> {
-    let (scratch, given) = (tempfile::tempdir()?, &source.settings.url);
-    let (git, with_suffix) = (Git::new(scratch.path()), format!("{}.git", given.trim_end_matches(".git")));
+    let scratch = tempfile::tempdir()?;
+    let given = &source.settings.url;
+    let git = Git::new(scratch.path());
+    let with_suffix = format!("{}.git", given.trim_end_matches(".git"));
     match run_git(&git, source, &["ls-remote", &with_suffix, "HEAD"], "").await {
         Err(_) if *given != with_suffix => {
             run_git(&git, source, &["ls-remote", given, "HEAD"], "").await.map(|_| given.clone())

@@ -88,7 +88,8 @@ impl Source {
 
     /// Returns the source with the new token, if its file is on this node and has changed.
     pub(super) fn renewed(&self, node: NodeId) -> Option<Self> {
-        let (token, (user, password)) = (self.token_file.as_ref()?.token(node)?, self.credentials.as_ref()?);
+        let token = self.token_file.as_ref()?.token(node)?;
+        let (user, password) = self.credentials.as_ref()?;
         let credentials = (token != *password).then(|| (user.clone(), token))?;
         Some(Self { credentials: Some(credentials), salt: new_salt().ok()?, ..self.clone() })
     }
@@ -164,7 +165,8 @@ impl Sources {
     }
 
     fn write(&self, record: &[u8]) -> Result<BlobId, RepositoryError> {
-        let (dir, id) = (self.cluster.paths.forges_dir(), BlobId::of(record));
+        let dir = self.cluster.paths.forges_dir();
+        let id = BlobId::of(record);
         // Concurrent writers would share one temporary file.
         let _guard = self.cache.lock();
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
@@ -186,7 +188,8 @@ impl Sources {
     /// Makes some nodes, in as many zones as possible, fetch the records that they lack. Otherwise a failure of this
     /// node would take a new record with it.
     pub(super) async fn distribute(&self) {
-        let (mut nodes, mut zones) = (self.candidates(self.cluster.node, |_| true), HashSet::new());
+        let mut nodes = self.candidates(self.cluster.node, |_| true);
+        let mut zones = HashSet::new();
         nodes.retain(|node| *node != self.cluster.node);
         {
             let roster = self.cluster.roster();

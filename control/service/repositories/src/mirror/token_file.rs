@@ -23,7 +23,8 @@ pub(super) struct TokenFile {
 fn read(path: &Path) -> Option<(String, [u32; 3])> {
     // Opening a pipe would block.
     path.metadata().ok().filter(|metadata| metadata.is_file() && metadata.len() <= MAX_TOKEN_BYTES)?;
-    let (file, mut text) = (File::open(path).ok()?, String::new());
+    let file = File::open(path).ok()?;
+    let mut text = String::new();
     let metadata = file.metadata().ok()?;
     file.take(MAX_TOKEN_BYTES).read_to_string(&mut text).ok()?;
     let token = velo_config::text::trim(&text).trim();

@@ -30,7 +30,8 @@ async fn a_file_that_first_appears_in_a_snapshot_reaches_replicas() {
 #[tokio::test]
 async fn a_handover_includes_unlogged_files() {
     let pair = pair_with_unlogged_file().await;
-    let (name, successor) = ("x".parse().expect("a name"), pair.nodes[1].services.node);
+    let name = "x".parse().expect("a name");
+    let successor = pair.nodes[1].services.node;
     pair.nodes[0].services.repositories.takeovers.hand_over(successor, &name).await.expect("handed over");
     pair.follow().await.expect("followed");
     assert_eq!(std::fs::read(pair.copy.join(FILE)).expect("replicated"), b"abc");

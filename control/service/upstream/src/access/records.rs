@@ -96,9 +96,11 @@ impl RecordStore {
 
     /// Stores a record locally, unless it is unchanged. Returns whether it was written.
     pub(crate) async fn put_local(&self, key: &Key, value: Vec<u8>) -> bool {
-        let (dir, path) = (self.dir.clone(), self.dir.join(hex::encode(key)));
+        let dir = self.dir.clone();
+        let path = self.dir.join(hex::encode(key));
         let should_evict = self.written.load(Ordering::Relaxed).is_multiple_of(WRITES_PER_EVICTION);
-        let (write_lock, is_revocation) = (Arc::clone(&self.write_lock), key.starts_with(&REVOCATION_PREFIX));
+        let write_lock = Arc::clone(&self.write_lock);
+        let is_revocation = key.starts_with(&REVOCATION_PREFIX);
         let write = move || -> std::io::Result<bool> {
             let _guard = write_lock.lock();
             let is_current = |stored: Vec<u8>| {
@@ -149,7 +151,8 @@ impl RecordStore {
 
     /// Returns a record from this node's disk.
     pub(crate) async fn get_local(&self, key: &Key) -> Option<Vec<u8>> {
-        let (path, is_revocation) = (self.dir.join(hex::encode(key)), key.starts_with(&REVOCATION_PREFIX));
+        let path = self.dir.join(hex::encode(key));
+        let is_revocation = key.starts_with(&REVOCATION_PREFIX);
         let read = move || {
             if !is_revocation {
                 return std::fs::read(path).ok();

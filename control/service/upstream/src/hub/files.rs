@@ -112,7 +112,8 @@ impl HubClient {
         paths: Vec<String>,
         is_whole: bool,
     ) -> Result<HashMap<String, String>, RemoteError> {
-        let (mut unreadable, mut refusals_left) = (HashMap::new(), paths.len().min(MAX_REFUSALS));
+        let mut unreadable = HashMap::new();
+        let mut refusals_left = paths.len().min(MAX_REFUSALS);
         if self.is_open(view).await? {
             return Ok(unreadable);
         }

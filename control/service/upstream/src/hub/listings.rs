@@ -78,7 +78,8 @@ impl HubClient {
     /// One page of a listing. None for a missing folder.
     #[boxed]
     pub async fn page(&self, view: View<'_>, list: ListRequest<'_>) -> Result<Option<Page>, HubError> {
-        let (View { hub, repo, commit }, expand) = (view, list.expand);
+        let View { hub, repo, commit } = view;
+        let expand = list.expand;
         let open = self.is_open(view).await?;
         let is_first = list.cursor().is_none();
         let tree = if is_first { self.small_tree(view).await } else { None };
@@ -130,7 +131,8 @@ impl HubClient {
 
     /// The listing of the whole commit, if it is in memory or costs only one page.
     pub(super) async fn small_tree(&self, view: View<'_>) -> Option<Arc<HubTree>> {
-        let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
+        let View { hub, repo, commit } = view;
+        let name = view.cache_key("");
         let _guard = self.requests.lock(&format!("small tree {name}")).await;
         if let Some(tree) = self.cached_tree(view, "") {
             return Some(tree);

@@ -114,7 +114,8 @@ impl HubClient {
         query: &str,
         description: &Revision,
     ) {
-        let (records, commit) = (&self.records, description.commit.as_str());
+        let records = &self.records;
+        let commit = description.commit.as_str();
         records.put(key(hub, repo, &revision_record_name(commit, query)), description.json.to_vec()).await;
         if revision != commit {
             records
@@ -257,7 +258,8 @@ impl HubClient {
     /// The hub hides the repository from the caller.
     #[boxed]
     pub async fn is_open(&self, view: View<'_>) -> Result<bool, HubError> {
-        let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
+        let View { hub, repo, commit } = view;
+        let name = view.cache_key("");
         let _guard = self.requests.lock(&format!("open {name}")).await;
         if let Some(open) = self.open_commits.get(name, self.max_permission_age(view)) {
             return Ok(open);

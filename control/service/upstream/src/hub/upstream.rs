@@ -101,7 +101,8 @@ impl HubFile {
         if entry["type"] != "file" {
             return Ok(None);
         }
-        let (lfs, path) = (&entry["lfs"], entry["path"].as_str().unwrap_or_default());
+        let lfs = &entry["lfs"];
+        let path = entry["path"].as_str().unwrap_or_default();
         let tag = lfs["oid"].as_str().or(entry["oid"].as_str());
         match (tag, lfs["size"].as_u64().or(entry["size"].as_u64())) {
             (Some(tag), Some(size_bytes)) if !path.is_empty() && is_hex(tag) && !Self::is_masked(entry) => {
@@ -208,7 +209,8 @@ impl Upstream {
         if !response.status().is_success() {
             return Err(HubError::from_response(&HttpFile::new(url.to_owned(), None), response).await);
         }
-        let (headers, mut body) = (response.headers().clone(), Vec::new());
+        let headers = response.headers().clone();
+        let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| request_failed(url, &error))? {
             body.extend_from_slice(&chunk);
             if body.len() > max_bytes {

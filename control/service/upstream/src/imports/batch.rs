@@ -88,11 +88,14 @@ impl Batch<'_> {
     ) -> Result<(), VelodError> {
         let context = self.context;
         let ticket = Ticket::new(&context.hosts, first.file.key(), server(&first.file.url), &self.read_bytes);
-        let (mut backoff, mut awaited, mut ignores_mappings) = (CLAIM_BACKOFF, HashSet::new(), false);
+        let mut backoff = CLAIM_BACKOFF;
+        let mut awaited = HashSet::new();
+        let mut ignores_mappings = false;
         let mut outcomes = std::mem::take(&mut self.outcomes);
         pending.retain(|key| !outcomes.contains_key(key));
         while !pending.is_empty() && awaited.len() <= MAX_AWAITED_CLAIMS {
-            let (mut granted, mut mapped) = (Vec::new(), Vec::new());
+            let mut granted = Vec::new();
+            let mut mapped = Vec::new();
             let turns = ticket.claim(&pending, std::mem::take(&mut ignores_mappings)).await;
             for (key, turn) in pending.iter().zip(turns) {
                 match turn {
@@ -135,7 +138,8 @@ impl Batch<'_> {
         let download = |key: Key| async move { (key, self.download(self.files[&key]).await) };
         let mut downloads =
             futures_util::stream::iter(missing.clone()).map(download).buffer_unordered(BATCH_FILES);
-        let (mut mappings, mut failures) = (Vec::new(), 0);
+        let mut mappings = Vec::new();
+        let mut failures = 0;
         while failures < MAX_FAILURES
             && let Some((key, result)) = downloads.next().await
         {
@@ -173,8 +177,9 @@ impl Batch<'_> {
         &self,
         Access { file, token, .. }: &Access,
     ) -> Result<Option<(Mapped, Bytes)>, ImportError> {
-        let (context, size_bytes, read_bytes) =
-            (self.context, file.size_bytes.unwrap_or(0), AtomicU64::new(0));
+        let context = self.context;
+        let size_bytes = file.size_bytes.unwrap_or(0);
+        let read_bytes = AtomicU64::new(0);
         let remote = context.sources.open_remote(file, token.clone())?;
         let content =
             remote.read_small(&version::consistency_check(&file.version), size_bytes, &read_bytes).await;
@@ -185,7 +190,8 @@ impl Batch<'_> {
         let Some(content) = Some(content?).filter(|content| content.len() as u64 == size_bytes) else {
             return Ok(None);
         };
-        let (blob, mut digest) = (BlobId::of(&content), version::digest(&file.version, size_bytes));
+        let blob = BlobId::of(&content);
+        let mut digest = version::digest(&file.version, size_bytes);
         digest.update(&content);
         if !digest.matches() {
             return Err(RemoteError::Damaged(file.url.clone()).into());
@@ -232,8 +238,9 @@ async fn load(context: &Context, mappings: &[Mapped]) -> Result<Vec<(Key, (BlobI
         let (roots, sizes) =
             missing.iter().map(|(mapping, _)| (as_blob(mapping.blob), Some(mapping.size_bytes))).unzip();
         let job = velod.pull(roots, sizes, false, signers.into_iter().collect(), Priority::Normal).await?;
-        let (mut statuses, mut done_bytes, mut idle) =
-            (velod.watch(job, PROGRESS_INTERVAL_MS).await?, 0, Duration::ZERO);
+        let mut statuses = velod.watch(job, PROGRESS_INTERVAL_MS).await?;
+        let mut done_bytes = 0;
+        let mut idle = Duration::ZERO;
         while let Some(status) = statuses.recv().await.filter(|status| status.state.is_active()) {
             let has_progress = std::mem::replace(&mut done_bytes, status.done_bytes) != status.done_bytes;
             idle = if has_progress {

@@ -77,7 +77,8 @@ impl CrossChecker {
             if self.hosts.call(node, DownloadRequest::Find(Vec::new()), LIVENESS_TIMEOUT).await.is_none() {
                 continue;
             }
-            let (token, value) = (token.map(str::to_owned), BlobId::from_bytes(value));
+            let token = token.map(str::to_owned);
+            let value = BlobId::from_bytes(value);
             match self
                 .hosts
                 .call(node, DownloadRequest::Check { file: file.clone(), token, index, value }, TIMEOUT * 2)
@@ -92,7 +93,8 @@ impl CrossChecker {
                     return Err(ImportError::CrossCheckMismatch { url: file.url.clone(), node });
                 }
                 Some(DownloadResponse::Checked(SpotCheckResult::Unable(reason))) => {
-                    let (url, node) = (redact_url(&file.url), node.short());
+                    let url = redact_url(&file.url);
+                    let node = node.short();
                     tracing::info!(%node, url, %reason, "a node cannot cross-check a download");
                 }
                 Some(_) | None => {}
@@ -113,7 +115,8 @@ impl CrossChecker {
         if index >= pieces.count() || pieces.size_bytes() == 0 {
             return SpotCheckResult::Unable(Failure::invalid("the file has no such piece"));
         }
-        let (start, range) = (file.part.map_or(0, |(start, _)| start), pieces.range(index));
+        let start = file.part.map_or(0, |(start, _)| start);
+        let range = pieces.range(index);
         let range = start + range.start..start + range.end;
         // The requester times out too, and this handler occupies one of the few slots for peer requests.
         let read = tokio::time::timeout(TIMEOUT, self.read(file, token, range.clone())).await;
@@ -136,7 +139,8 @@ impl CrossChecker {
         token: Option<String>,
         range: Range<u64>,
     ) -> Result<Vec<u8>, RemoteError> {
-        let (remote, read_bytes) = (self.sources.open_remote(file, token)?, Arc::new(AtomicU64::new(0)));
+        let remote = self.sources.open_remote(file, token)?;
+        let read_bytes = Arc::new(AtomicU64::new(0));
         let ranges = Ranges::new(remote, version::consistency_check(&file.version), Arc::clone(&read_bytes));
         let chunks: Result<Vec<_>, _> = ranges.read(range).try_collect().await;
         self.metrics.origin_read_bytes.inc_by(read_bytes.load(Ordering::Relaxed));
@@ -170,8 +174,10 @@ mod tests {
     #[tokio::test]
     async fn a_cross_check_attests_equal_bytes_and_reports_different_ones() {
         let (nodes, _net) = crate::tests::cluster(3, None).await;
-        let (services, is_corrupt) = (&nodes[0].services, Arc::new(AtomicBool::new(false)));
-        let (url, version) = (server(Arc::clone(&is_corrupt)).await, Version::Tag("\"a\"".to_owned()));
+        let services = &nodes[0].services;
+        let is_corrupt = Arc::new(AtomicBool::new(false));
+        let url = server(Arc::clone(&is_corrupt)).await;
+        let version = Version::Tag("\"a\"".to_owned());
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let blob = BlobId::of(b"right");
         let request = || services.imports.context.cross_checker.request(&file, None, (0, *blob.as_bytes()));
@@ -196,10 +202,13 @@ mod tests {
     #[tokio::test]
     async fn mappings_and_attestations_of_a_revoked_node_are_rejected() {
         let (nodes, _net) = crate::tests::cluster(3, None).await;
-        let (services, revoked) = (&nodes[0].services, &nodes[2].services);
-        let (url, version) = ("http://127.0.0.1:9/file".to_owned(), Version::Tag("\"a\"".to_owned()));
+        let services = &nodes[0].services;
+        let revoked = &nodes[2].services;
+        let url = "http://127.0.0.1:9/file".to_owned();
+        let version = Version::Tag("\"a\"".to_owned());
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
-        let (key, blob) = (file.key(), BlobId::of(b"right"));
+        let key = file.key();
+        let blob = BlobId::of(b"right");
         let attestation = revoked.imports.mappings.attest(&file, blob, 1);
         // The revoked node downloaded a segment of a file that another node assembled.
         let segment = SourceFile { part: Some((0, 3)), size_bytes: Some(3), ..file.clone() };

@@ -165,7 +165,8 @@ impl Delegator {
         if nodes.is_empty() {
             return None;
         }
-        let (key, mut refusing_nodes) = (file.key(), Vec::new());
+        let key = file.key();
+        let mut refusing_nodes = Vec::new();
         let mut failover =
             ReaderTracker::new(Instant::now().into_std(), &key, file.size_bytes.unwrap_or(0), nodes);
         let request =
@@ -217,7 +218,8 @@ impl Delegator {
 
     /// Returns the nodes that may read a URL. The list is never empty.
     pub(super) fn candidates(&self, url: &str) -> Vec<NodeId> {
-        let (host, mut nodes) = (server(url), self.cluster.reachable_members());
+        let host = server(url);
+        let mut nodes = self.cluster.reachable_members();
         if let Some(reader) = self.egress.reader(&host).filter(|reader| nodes.contains(reader)) {
             return vec![reader];
         }
@@ -266,7 +268,8 @@ mod tests {
     #[tokio::test]
     async fn a_denied_node_fails_over_and_is_skipped_later() {
         let (nodes, _net) = crate::tests::cluster(3, None).await;
-        let (services, refusals) = (&nodes[0].services, Arc::new(AtomicU64::new(2)));
+        let services = &nodes[0].services;
+        let refusals = Arc::new(AtomicU64::new(2));
         let server = server(Arc::clone(&refusals)).await;
         let download = async |path: &str| {
             let file = file(&server, path);

@@ -166,8 +166,9 @@ async fn fetch_small<'a>(
         Ok((index, finish_small(fetch, &files[index], outcome).await))
     };
     let mut results = outcomes.map_ok(finish).try_buffered(CONCURRENT_LEFTOVERS).boxed();
-    let (mut packs, mut packed, done_bytes) =
-        (PackWriter::new(&context.velod), Vec::new(), fetch.import.add_progress_counter());
+    let mut packs = PackWriter::new(&context.velod);
+    let mut packed = Vec::new();
+    let done_bytes = fetch.import.add_progress_counter();
     while let Some((index, result)) = results.try_next().await? {
         if let Ok((file, Some(content), is_counted)) = &result {
             packs.add(file.content.blob, content).await?;

@@ -137,7 +137,8 @@ impl Downloads {
 
     /// Forgets a download if `condition` holds. No caller can join it meanwhile.
     fn remove_if(&self, download: &Arc<Download>, condition: impl FnOnce() -> bool) -> bool {
-        let (mut files, key) = (self.files.lock(), download.lane);
+        let mut files = self.files.lock();
+        let key = download.lane;
         let is_removed = condition();
         if is_removed && files.get(&key).is_some_and(|current| Arc::ptr_eq(current, download)) {
             files.remove(&key);
@@ -146,7 +147,8 @@ impl Downloads {
     }
 
     async fn run(self: Arc<Self>, download: Arc<Download>) {
-        let (started, url) = (Instant::now(), &download.access.file.url);
+        let started = Instant::now();
+        let url = &download.access.file.url;
         // The first caller holds the lock until it has added its pieces.
         drop(self.files.lock());
         let abandoned = async {
@@ -155,8 +157,8 @@ impl Downloads {
                 if download.writes.is_stalled() && download.arrivals.draft().is_none() {
                     return false;
                 }
-                let (wants, is_satisfied) =
-                    (download.wants.lock(), download.is_satisfied.load(Ordering::Relaxed));
+                let wants = download.wants.lock();
+                let is_satisfied = download.is_satisfied.load(Ordering::Relaxed);
                 // An idle draft must not keep the reader of another file waiting.
                 let is_in_the_way = is_satisfied && self.context.draft_permits.available_permits() == 0;
                 wants.is_abandoned(is_satisfied) || is_in_the_way && wants.is_unused()

@@ -250,7 +250,8 @@ impl Egress {
         let members = self.cluster.reachable_members();
         let mut queue = VecDeque::from(rank_readers(key.as_bytes(), members));
         let mut untried: HashSet<NodeId> = queue.iter().copied().collect();
-        let (mut running, mut batch) = (FuturesUnordered::new(), 1);
+        let mut running = FuturesUnordered::new();
+        let mut batch = 1;
         let replaces_route = lacks_route(&own);
         let mut failure = own;
         let mut note = |other: Listed| {
@@ -341,7 +342,8 @@ impl Egress {
         let WireSource { url, hub, token, filter } = serde_json::from_str(&request.source)
             .map_err(|_| Failure::invalid("the source of the listing is malformed"))?;
         let source = Source { url, hub: Upstream { endpoint: hub, token }, filter };
-        let (server, key) = (server_of(&source), (caller, request.ticket));
+        let server = server_of(&source);
+        let key = (caller, request.ticket);
         let reader =
             self.current_reader(&server).filter(|reader| reader.replaces_route).map(|reader| reader.node);
         let has_failed = self.failures.lock().get(&server).is_some_and(|at| at.elapsed() < NO_ROUTE_TTL);
@@ -379,7 +381,8 @@ impl Egress {
     }
 
     fn start(self: &Arc<Self>, key: (NodeId, u64), source: Source) -> Task {
-        let ((sender, result), this) = (watch::channel(None), Arc::clone(self));
+        let (sender, result) = watch::channel(None);
+        let this = Arc::clone(self);
         let listing = velo_runtime::spawn(async move {
             let listed = this.list_here(&source).await;
             if lacks_route(&listed) {
@@ -466,7 +469,8 @@ mod tests {
     #[tokio::test]
     async fn a_reader_is_dropped_only_if_the_server_is_back() {
         let (nodes, _net) = crate::tests::cluster(1, None).await;
-        let (egress, reader) = (&nodes[0].services.imports.egress, NodeId::from_bytes([1; 32]));
+        let egress = &nodes[0].services.imports.egress;
+        let reader = NodeId::from_bytes([1; 32]);
         // The port refuses connections until the socket listens.
         let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
@@ -479,8 +483,8 @@ mod tests {
         Arc::clone(egress).recheck_route(source.clone()).await;
         assert_eq!(egress.reader(&origin), Some(reader));
 
-        let (listener, router): (_, axum::Router) =
-            (socket.listen(8).expect("listening"), axum::Router::new());
+        let listener = socket.listen(8).expect("listening");
+        let router: axum::Router = axum::Router::new();
         tokio::spawn(async move { axum::serve(listener, router).await });
         Arc::clone(egress).recheck_route(source).await;
         assert_eq!(egress.reader(&origin), None);

@@ -112,13 +112,15 @@ impl<'a> FileFetch<'a> {
         file: &SourceFile,
         mut failure: Option<ImportError>,
     ) -> Result<FetchedFile, ImportError> {
-        let (done_bytes, token) = (self.import.add_progress_counter(), self.token);
+        let done_bytes = self.import.add_progress_counter();
+        let token = self.token;
         if let Some((blob, size_bytes)) = self.placement.present.get(path).copied().zip(file.size_bytes) {
             self.import.count_file(&done_bytes, size_bytes);
             return Ok(FetchedFile { content: SizedBlob { blob, size_bytes }, matches_listing: false });
         }
         let caller = if self.placement.sinks.contains(path) { Caller::Sink } else { Caller::Import };
-        let (mut file, mut restarts) = (file.clone(), 0);
+        let mut file = file.clone();
+        let mut restarts = 0;
         let mut seen_versions = vec![file.version.clone()];
         // Bytes from a bucket may have been damaged on their way.
         let mut may_repeat = velo_origin_client::split_bucket(&file.url).is_some();

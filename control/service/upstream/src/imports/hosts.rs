@@ -84,7 +84,9 @@ impl Hosts {
         request: DownloadRequest,
         timeout: Duration,
     ) -> Option<DownloadResponse> {
-        let (request, started, mut repeats) = (PeerRequest::Download(request), Instant::now(), 0);
+        let request = PeerRequest::Download(request);
+        let started = Instant::now();
+        let mut repeats = 0;
         let error = loop {
             let error = match self.peers.request(node, &request, timeout).await {
                 Ok(PeerResponse::Download(response)) => return Some(response),
@@ -112,7 +114,8 @@ impl Hosts {
 
     /// Returns the host of a key in the zone of `reader`, or in this zone. `None` stands for this node.
     fn host(&self, key: &Key, reader: Option<NodeId>) -> Option<NodeId> {
-        let (mut members, own_zone) = (self.cluster.downloading_members(), &self.cluster.profile.zone);
+        let mut members = self.cluster.downloading_members();
+        let own_zone = &self.cluster.profile.zone;
         self.silent_hosts.remove_from(&mut members);
         let zone = members.iter().find(|(node, _)| Some(*node) == reader).map_or(own_zone, |(_, zone)| zone);
         let in_zone = members.iter().filter(|(_, other)| other == zone).map(|(node, _)| *node);

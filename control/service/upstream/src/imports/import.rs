@@ -61,7 +61,8 @@ impl Imports {
         }
         imports.insert(number, Arc::clone(&import));
         drop(imports);
-        let (this, running) = (Arc::clone(self), Arc::clone(&import));
+        let this = Arc::clone(self);
+        let running = Arc::clone(&import);
         velo_runtime::spawn(async move {
             tokio::select! {
                 finished = catch_panic(&source.url, this.run_import(&source, &running, mode)) => running.finish(finished),
@@ -95,8 +96,11 @@ impl Imports {
         offset: u64,
     ) -> Result<Option<SizedBlob>, ImportError> {
         let (listed, file) = Self::listed_file(import, index, offset)?;
-        let (this, running, file) = (Arc::clone(self), Arc::clone(import), file.clone());
-        let (token, served) = (listed.token.clone(), listed.served(index));
+        let this = Arc::clone(self);
+        let running = Arc::clone(import);
+        let file = file.clone();
+        let token = listed.token.clone();
+        let served = listed.served(index);
         let fetch = async move {
             let done_bytes = running.add_progress_counter();
             let fetch = async {

@@ -73,7 +73,8 @@ impl Sources {
 
     /// Lists the current files of a URL. For a hub repository, also returns its commit and ETags.
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
-        let (url, mut snapshot) = (source.url.as_str(), None);
+        let url = source.url.as_str();
+        let mut snapshot = None;
         let listing = match url.split_once("://") {
             Some(("s3" | "gs" | "az", _)) => self.list_bucket(source).await?,
             Some(("hf", rest)) => {

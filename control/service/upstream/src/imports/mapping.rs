@@ -107,7 +107,8 @@ impl Mappings {
     /// Verifies that a mapping is for `key` and has only trusted signatures.
     pub(super) fn verify(&self, signed: &Signed, key: &Key) -> Result<Mapping, String> {
         let mapping: Mapping = signed.open().map_err(|error| error.to_string())?;
-        let (signer, file) = (signed.signer, &mapping.file);
+        let signer = signed.signer;
+        let file = &mapping.file;
         self.check_signer(&signer)?;
         if mapping.cluster != self.cluster.id || file.key() != *key {
             return Err(format!(
@@ -153,7 +154,8 @@ impl Mappings {
         attestations: Vec<Signed>,
     ) -> (Mapping, Signed) {
         self.urls.insert(blob, size_bytes, &file.url);
-        let (cluster, file) = (self.cluster.id, file.clone());
+        let cluster = self.cluster.id;
+        let file = file.clone();
         let mapping = Mapping { cluster, file, blob, size_bytes, read_ms: now_ms(), attestations };
         self.cluster.note_signed_download();
         let signed = self.cluster.identity.load().signer.sign(&mapping);
@@ -178,7 +180,8 @@ impl Mappings {
 
     /// Verifies and stores mappings that a member has pushed. An invalid one does not keep the others out.
     pub(crate) async fn accept(&self, mappings: Vec<Signed>) -> Result<(), Failure> {
-        let (mut valid, mut result) = (Vec::new(), Ok(()));
+        let mut valid = Vec::new();
+        let mut result = Ok(());
         for signed in mappings {
             let key = signed.decode_unverified::<Mapping>().map(|mapping| mapping.file.key());
             match key
@@ -259,7 +262,9 @@ impl Mappings {
 
     /// Signs an attestation for a file or a part of it.
     pub(super) fn attest(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
-        let (cluster, key, part) = (self.cluster.id, file.key(), file.part);
+        let cluster = self.cluster.id;
+        let key = file.key();
+        let part = file.part;
         let pieces = u32::try_from(pieces).unwrap_or(u32::MAX);
         self.cluster.note_signed_download();
         self.cluster.identity.load().signer.sign(&Attestation { cluster, key, part, blob, pieces })
@@ -272,8 +277,8 @@ impl Mappings {
         file: &SourceFile,
         blob: BlobId,
     ) -> Result<(), String> {
-        let (signer, statement) =
-            (attestation.signer, attestation.open::<Attestation>().map_err(|error| error.to_string())?);
+        let signer = attestation.signer;
+        let statement = attestation.open::<Attestation>().map_err(|error| error.to_string())?;
         self.check_signer(&signer)?;
         let same_file = SourceFile { part: statement.part, ..file.clone() }.key() == statement.key;
         let blob_matches = statement.part != file.part || statement.blob == blob;

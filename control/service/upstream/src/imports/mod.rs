@@ -296,7 +296,9 @@ impl Imports {
         hub_config: &velo_config::Hub,
         reads_early: bool,
     ) -> Self {
-        let (velod, directory, urls) = (cluster.peers().velod, Arc::new(directory), Arc::<Urls>::default());
+        let velod = cluster.peers().velod;
+        let directory = Arc::new(directory);
+        let urls = Arc::<Urls>::default();
         let hub_budget = Arc::new(ClusterBudget::new(cluster.clone()));
         let hub_client = Arc::new(HubClient::new(RecordStore::new(cluster.clone()), hub_config));
         let limit_share = LimitShare::new(cluster.clone(), directory.clone(), stores.limit.clone());
@@ -323,8 +325,8 @@ impl Imports {
             hosts,
             cluster,
         });
-        let (downloads, puller) =
-            (Downloads::new(context.clone()), Puller::new(velod, Box::new(transfers), mappings.clone()));
+        let downloads = Downloads::new(context.clone());
+        let puller = Puller::new(velod, Box::new(transfers), mappings.clone());
         Self {
             imports: Mutex::default(),
             hub_url: hub,
@@ -366,7 +368,8 @@ impl Imports {
         (file, token): (&SourceFile, Option<&str>),
         range: Range<u64>,
     ) -> Result<(Option<u64>, Body), ImportFailure> {
-        let (access, is_early) = (Access::new(file, token), self.reads_early || file.version.is_mirrored());
+        let access = Access::new(file, token);
+        let is_early = self.reads_early || file.version.is_mirrored();
         reader::read(
             &self.downloads,
             content,

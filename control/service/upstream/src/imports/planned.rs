@@ -95,8 +95,8 @@ impl PlannedDownload {
     /// Waits until the download has ended, or the draft has these pieces.
     pub(crate) async fn wait(&self, pieces: Option<Range<u64>>, timeout: Duration) {
         let Some(want) = self.wants.first() else { return };
-        let (mut arrivals, mut result) =
-            (want.download.arrivals.subscribe(), want.download.result.subscribe());
+        let mut arrivals = want.download.arrivals.subscribe();
+        let mut result = want.download.result.subscribe();
         let has_pieces = |(_, draft): (BlobId, Arc<Draft>)| {
             pieces.clone().is_some_and(|mut pieces| pieces.all(|index| draft.has(index)))
         };

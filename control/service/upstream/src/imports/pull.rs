@@ -50,7 +50,8 @@ impl Puller {
         let root = ObjectId { kind: ObjectKind::Blob, blob: mapping.blob };
         let job = self.transfers.fetch_to_store(root, Some(mapping.size_bytes), Priority::Normal).await?;
         let mut progress = self.transfers.follow(job, PROGRESS_INTERVAL).await?;
-        let (mut checked_at, mut misses) = (Instant::now(), 0);
+        let mut checked_at = Instant::now();
+        let mut misses = 0;
         loop {
             match progress.poll().await {
                 Ok(true) => {}

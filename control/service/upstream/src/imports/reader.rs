@@ -91,8 +91,10 @@ pub(super) async fn read(
     content: &Arc<ContentReader>,
     mut request: ReadRequest,
 ) -> Result<(Option<u64>, Body), ImportFailure> {
-    let (context, file, range, queue) =
-        (&downloads.context, &request.access.file, request.range.clone(), SendfileQueue::current());
+    let context = &downloads.context;
+    let file = &request.access.file;
+    let range = request.range.clone();
+    let queue = SendfileQueue::current();
     if let Some((mapping, _)) = context.mappings.get(&file.key()).await
         && let Some(blob) = content.open_local(mapping.blob).await
     {
@@ -176,7 +178,8 @@ impl Reader {
                 _ = changed.changed(), if may_send => continue,
                 () = tokio::time::sleep(POLL_INTERVAL) => continue,
             };
-            let (blob, size_bytes) = (mapped.0.blob, mapped.0.size_bytes);
+            let blob = mapped.0.blob;
+            let size_bytes = mapped.0.size_bytes;
             match self
                 .content
                 .open_range(as_blob(blob), Some(size_bytes), self.position..self.request.range.end)
@@ -202,7 +205,8 @@ impl Reader {
     }
 
     async fn read_early(&mut self, download: &Download) -> Result<Option<Bytes>, ImportError> {
-        let (index, range) = (self.position / PIECE_BYTES, self.position..self.early_end);
+        let index = self.position / PIECE_BYTES;
+        let range = self.position..self.early_end;
         self.size_bytes =
             self.size_bytes.or(download.file_bytes.get().copied().filter(|_| self.is_at_start()));
         if let Some(draft) = download.arrivals.draft().filter(|draft| draft.has(index))

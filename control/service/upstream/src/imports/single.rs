@@ -28,14 +28,16 @@ pub(super) const MAX_AWAITED_CLAIMS: usize = 3;
 
 pub(super) async fn download(context: &Context, download: &Download) -> Result<Mapped, ImportError> {
     let file = &download.access.file;
-    let (keys, ticket) =
-        ([file.key()], Ticket::new(&context.hosts, file.key(), server(&file.url), &download.read_bytes));
+    let keys = [file.key()];
+    let ticket = Ticket::new(&context.hosts, file.key(), server(&file.url), &download.read_bytes);
     // A witness may have received the mapping just now.
     let useless = match context.mappings.get(&keys[0]).await {
         Some(mapped) if context.mappings.has_holder(&mapped.0).await => return Ok(mapped),
         mapped => mapped.map(|(_, signed)| signed),
     };
-    let (mut backoff, mut awaited, mut ignores_mappings) = (CLAIM_BACKOFF, HashSet::new(), false);
+    let mut backoff = CLAIM_BACKOFF;
+    let mut awaited = HashSet::new();
+    let mut ignores_mappings = false;
     while awaited.len() <= MAX_AWAITED_CLAIMS {
         match ticket.claim(&keys, std::mem::take(&mut ignores_mappings)).await.pop() {
             Some(Turn::Mapped(signed)) => {
@@ -75,7 +77,8 @@ pub(super) async fn download(context: &Context, download: &Download) -> Result<M
 }
 
 async fn read(context: &Context, download: &Download) -> Result<Mapped, ImportError> {
-    let (started, file) = (Instant::now(), &download.access.file);
+    let started = Instant::now();
+    let file = &download.access.file;
     let needs_draft = file.size_bytes.is_none_or(|size| size > PIECE_BYTES);
     let _permit = if needs_draft { context.draft_permits.acquire().await.ok() } else { None };
     let key = download.draft_key(&context.mappings);
@@ -86,7 +89,8 @@ async fn read(context: &Context, download: &Download) -> Result<Mapped, ImportEr
     let attestations = cross_check(context, &download.access, &written).await?;
     let content = written.commit(&context.velod).await?;
     context.metrics.origin_needed_bytes.inc_by(content.size_bytes);
-    let (url, ms) = (redact_url(&file.url), started.elapsed().as_millis() as u64);
+    let url = redact_url(&file.url);
+    let ms = started.elapsed().as_millis() as u64;
     tracing::info!(url, blob = %content.blob, bytes = content.size_bytes, ms, "read for the cluster");
     let mapped = context.mappings.sign(file, content.blob, content.size_bytes, attestations);
     context.witnesses.publish(vec![(file.key(), mapped.1.clone())]).await?;
@@ -96,10 +100,10 @@ async fn read(context: &Context, download: &Download) -> Result<Mapped, ImportEr
 /// Returns the bytes of the file. They end with an error unless they match its digest.
 fn open(context: &Context, download: &Download) -> Result<Chunks, ImportError> {
     let Access { file, token, .. } = &download.access;
-    let (remote, read_bytes) =
-        (context.sources.open_remote(file, token.clone())?, Arc::clone(&download.read_bytes));
-    let (part, expected) =
-        (file.part.map(|(start, end)| start..end), version::consistency_check(&file.version));
+    let remote = context.sources.open_remote(file, token.clone())?;
+    let read_bytes = Arc::clone(&download.read_bytes);
+    let part = file.part.map(|(start, end)| start..end);
+    let expected = version::consistency_check(&file.version);
     let digest = if part.is_some() {
         Digest::none()
     } else {

@@ -58,7 +58,8 @@ impl Stalls {
 
     /// Watches a download until it has ended and its last write has returned.
     pub(super) async fn watch(self: Arc<Self>, download: Arc<Download>) {
-        let (mut pieces, mut samples) = (0, 0_u32);
+        let mut pieces = 0;
+        let mut samples = 0_u32;
         while download.result.borrow().is_none() || download.writes.has_open_sink() {
             let before = std::mem::replace(&mut pieces, download.written_pieces());
             samples =

@@ -39,7 +39,8 @@ async fn find_or_download(context: &Arc<Context>, download: &Arc<Download>) -> R
 }
 
 async fn get_uncached(context: &Arc<Context>, download: &Arc<Download>) -> Result<Mapped, ImportError> {
-    let (access, has_peers) = (&download.access, !context.cluster.reachable_members().is_empty());
+    let access = &download.access;
+    let has_peers = !context.cluster.reachable_members().is_empty();
     let may_delegate = has_peers && !access.is_for_peer;
     if !may_delegate || context.delegator.may_have_access(&access.file.url) {
         return match get_directly(context, download).await {
@@ -108,7 +109,8 @@ async fn get_through_peer(
         result = &mut following => return result,
         mapped = delegated => mapped?,
     };
-    let (count, mut before) = (|| download.written_pieces(), 0);
+    let count = || download.written_pieces();
+    let mut before = 0;
     while count() > std::mem::replace(&mut before, count()) {
         if let Ok(result) = tokio::time::timeout(FOLLOW_TIMEOUT, &mut following).await {
             return result;

@@ -163,7 +163,8 @@ fn keys_depend_on_the_url_unless_there_is_a_digest() {
         part: None,
     };
     let same = |a: SourceFile, b: SourceFile| a.key() == b.key();
-    let (one, other) = ("http://one/x", "http://other/x");
+    let one = "http://one/x";
+    let other = "http://other/x";
     assert!(same(file(one, Version::Sha256([1; 32])), file(other, Version::Sha256([1; 32]))));
     assert!(!same(file(one, Version::Sha256([1; 32])), file(one, Version::Sha256([2; 32]))));
     let tag = || Version::Tag("\"a\"".to_owned());

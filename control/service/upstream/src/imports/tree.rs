@@ -29,7 +29,9 @@ pub(super) async fn build_tree(
         false => packs.finish().await.map(|_| TreeWriter::new(velod))?,
     };
     for (path, SizedBlob { blob, size_bytes }) in &files {
-        let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);
+        let path = path.as_bytes();
+        let kind = EntryKind::File;
+        let readers = Readers::Everybody;
         let entry = Entry { path, kind, blob: *blob, size_bytes: *size_bytes, mtime_ns: 0, readers };
         let packed_content = if entry.is_packed() && !has_packs {
             let content = origin::read(velod, *blob, PACKED_FILE_BYTES).await;

@@ -33,7 +33,8 @@ mod tests {
 
     #[test]
     fn records_redacted_urls_only_for_large_files() {
-        let (urls, [large, small]) = (Urls::default(), [1, 2].map(|byte| BlobId::from_bytes([byte; 32])));
+        let urls = Urls::default();
+        let [large, small] = [1, 2].map(|byte| BlobId::from_bytes([byte; 32]));
         urls.insert(large, MIN_BYTES, "https://user:secret@host/weights?signature=secret");
         urls.insert(small, 10, "https://host/config.json");
         let label = urls.get(&large).expect("a URL for the large file");

@@ -132,7 +132,8 @@ mod tests {
         let numbers = [0..1, 50..52].map(|pieces| wants.add(pieces));
         assert_eq!(wants.wanted(100).ordered, [0..1, 50..52]);
         numbers.into_iter().for_each(|number| wants.remove(number, false));
-        let (all, next) = (wants.add(ALL_PIECES), wants.add(52..53));
+        let all = wants.add(ALL_PIECES);
+        let next = wants.add(52..53);
         let wanted = wants.wanted(100);
         assert_eq!((wanted.ordered, wanted.urgent), (vec![52..53, 53..55, 0..52, 55..100], 1));
         wants.remove(all, false);

@@ -81,8 +81,8 @@ impl Witnesses {
     /// Stores mappings on this node with one flush, and sends them to their witnesses in the background.
     pub(super) async fn publish(self: &Arc<Self>, mappings: Vec<(Key, Signed)>) -> Result<(), VelodError> {
         self.mappings.store_all(&mappings).await?;
-        let (this, assigned) =
-            (Arc::clone(self), self.assign(mappings.iter().map(|(key, _)| *key), WITNESSES));
+        let this = Arc::clone(self);
+        let assigned = self.assign(mappings.iter().map(|(key, _)| *key), WITNESSES);
         let requests: Vec<_> = assigned
             .into_iter()
             .map(|(node, positions)| {

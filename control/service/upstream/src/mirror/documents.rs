@@ -112,7 +112,8 @@ impl Mirror {
     ) -> Result<Document, MirrorError> {
         let [head, other] =
             [DocumentMethod::Head, fallback].map(|method| DocumentRequest { method, ..request.clone() });
-        let (host, is_file) = (server(&request.url), fallback == DocumentMethod::FirstByte);
+        let host = server(&request.url);
+        let is_file = fallback == DocumentMethod::FirstByte;
         if is_file && self.servers_without_head.lock().get(&host).is_some() {
             return match self.document(&other).await {
                 Err(error) if error.is_outage() => self.last_known(&head).await.ok_or(error),
@@ -175,7 +176,8 @@ impl Mirror {
 
     /// Returns upstream's present response. A document for which the store has no room is only passed on.
     async fn current(&self, request: &DocumentRequest) -> (Signal, Result<Document, MirrorError>) {
-        let (mut outcome, mut body) = (self.revalidate(request).await, None);
+        let mut outcome = self.revalidate(request).await;
+        let mut body = None;
         if let DocumentOutcome::Found(record) = &outcome
             && let Ok(document) = self.load(record.clone()).await
         {
@@ -226,7 +228,8 @@ impl Mirror {
 
     /// Polls one node. Returns `None` if it does not respond.
     async fn revalidate_on(&self, node: NodeId, request: &DocumentRequest) -> Option<(u64, DocumentOutcome)> {
-        let (mut ticket, mut responded_at) = (None, Instant::now());
+        let mut ticket = None;
+        let mut responded_at = Instant::now();
         let mut backoff = Backoff::new(POLL_INTERVALS[0], POLL_INTERVALS[1]);
         loop {
             let next_poll = Instant::now() + backoff.next_delay();
@@ -252,7 +255,8 @@ impl Mirror {
 
     /// Reads and verifies the body of a record.
     async fn load(&self, mut record: DocumentRecord) -> Result<Document, ApiError> {
-        let (text, DocumentRecord { url, blob, size_bytes, .. }) = (record.text.take(), record.clone());
+        let text = record.text.take();
+        let DocumentRecord { url, blob, size_bytes, .. } = record.clone();
         let unreadable = |reason: String| {
             ApiError::new(
                 StatusCode::BAD_GATEWAY,

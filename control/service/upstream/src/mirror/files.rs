@@ -86,7 +86,8 @@ impl Mirror {
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response, MirrorError> {
-        let (key, url) = (file.source().key(), file.url.as_str());
+        let key = file.source().key();
+        let url = file.url.as_str();
         let pass =
             || self.pass_read((url, file.authorization.as_deref()), (method, headers), Some(&file.checksum));
         let is_unstorable = self.unstorable.lock().get(&key).is_some_and(|at| at.elapsed() < UNSTORABLE_TIME);
@@ -109,7 +110,8 @@ impl Mirror {
 
     /// Returns when a file that no node has waits for retries at a server that is known to fail.
     async fn until_download_fails(&self, file: &MirroredFile) {
-        let (health, host) = (Health::of(&file.url, file.authorization.as_ref()), server(&file.url));
+        let health = Health::of(&file.url, file.authorization.as_ref());
+        let host = server(&file.url);
         loop {
             tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
             let is_failing = health.is_down() || health.pause().is_some();
@@ -167,12 +169,15 @@ impl Mirror {
         range: Range<u64>,
     ) -> Result<(Option<u64>, imports::Body), ApiError> {
         let read = async {
-            let (mut source, token) = (file.source(), file.authorization.clone());
+            let mut source = file.source();
+            let token = file.authorization.clone();
             let stored = self.imports.mappings.get(&source.key()).await;
             if !matches!(stored, Some((mapping, _)) if self.peers.velod.has(mapping.blob).await.unwrap_or(false))
             {
                 source = self.source(file).await;
-                let (imports, source, token) = (Arc::clone(&self.imports), source.clone(), token.clone());
+                let imports = Arc::clone(&self.imports);
+                let source = source.clone();
+                let token = token.clone();
                 velo_runtime::spawn(async move { imports.fetch(&source, token.as_deref()).await });
             }
             self.imports.read(&self.content, (&source, token.as_deref()), range).await

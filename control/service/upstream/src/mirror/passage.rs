@@ -52,7 +52,9 @@ fn hold_back_last(chunks: Chunks) -> impl Stream<Item = Result<Bytes, RemoteErro
 }
 
 fn relay(url: &str, response: reqwest::Response, checksum: Option<&Checksum>) -> Response {
-    let (status, mut headers, owned_url) = (response.status(), select(response.headers()), url.to_owned());
+    let status = response.status();
+    let mut headers = select(response.headers());
+    let owned_url = url.to_owned();
     if let Some(location) = headers.remove(header::LOCATION) {
         let target = location.to_str().ok().and_then(|target| response.url().join(target).ok());
         headers.extend(target.and_then(|target| Some((header::LOCATION, target.as_str().parse().ok()?))));

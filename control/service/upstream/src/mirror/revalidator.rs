@@ -50,7 +50,8 @@ pub(super) struct Revalidator {
 
 impl Revalidator {
     pub(super) fn new(upstream: Upstream) -> Arc<Self> {
-        let (waiting, running) = (Semaphore::new(MAX_WAITING), Semaphore::new(MAX_RUNNING));
+        let waiting = Semaphore::new(MAX_WAITING);
+        let running = Semaphore::new(MAX_RUNNING);
         Arc::new(Self { upstream, epoch: Instant::now(), slots: Mutex::default(), waiting, running })
     }
 

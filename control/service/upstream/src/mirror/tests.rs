@@ -60,7 +60,8 @@ async fn an_outage_keeps_only_the_access_that_upstream_last_gave() {
     ];
     for step @ (upstream, path, caller, expected) in steps {
         status.store(upstream, Ordering::Relaxed);
-        let (url, authorization) = (format!("{server}/{path}"), caller.map(str::to_owned));
+        let url = format!("{server}/{path}");
+        let authorization = caller.map(str::to_owned);
         let request = DocumentRequest { url, authorization, scope: server.clone(), ..Default::default() };
         let result = nodes[0].services.mirror.document(&request).await;
         assert_eq!(result.map_or_else(|error| error.status().as_u16(), |_| 200), expected, "{step:?}");
@@ -84,8 +85,8 @@ async fn a_file_is_sent_while_it_arrives_and_completed_only_if_it_is_right() {
         let checksum = Checksum::of(&[7; SIZE]);
         let file = MirroredFile { scope: url.clone(), url, checksum, size_bytes, authorization: None };
         let response = nodes[0].services.mirror.serve_file(&file, &Method::GET, &HeaderMap::new()).await;
-        let (mut body, mut received) =
-            (response.expect("a response").into_body().into_data_stream(), Vec::new());
+        let mut body = response.expect("a response").into_body().into_data_stream();
+        let mut received = Vec::new();
         while received.len() < SIZE - 1 {
             received.extend(body.next().await.expect("a chunk").expect("no error"));
         }
@@ -110,7 +111,8 @@ async fn credentials_do_not_follow_a_redirect_or_its_challenge() {
     .await;
     let server = serve(move |_| axum::response::Redirect::temporary(&storage).into_response()).await;
     for path in ["v2/a/manifests/v1", "simple/a/"] {
-        let (url, authorization) = (format!("{server}/{path}"), Some("Basic c2VjcmV0".to_owned()));
+        let url = format!("{server}/{path}");
+        let authorization = Some("Basic c2VjcmV0".to_owned());
         let result = nodes[0]
             .services
             .mirror
@@ -174,7 +176,8 @@ async fn a_file_that_passes_through_is_completed_only_if_it_is_right() {
     let (nodes, _net) = cluster(1, None).await;
     let url = serve(|_| "wheel".into_response()).await;
     for content in [b"wheel", b"other"] {
-        let (headers, checksum) = (HeaderMap::new(), Checksum::of(content));
+        let headers = HeaderMap::new();
+        let checksum = Checksum::of(content);
         let response =
             nodes[0].services.mirror.pass_read((&url, None), (&Method::GET, &headers), Some(&checksum)).await;
         let chunks: Vec<_> = response.expect("a response").into_body().into_data_stream().collect().await;

@@ -162,7 +162,8 @@ impl Upstream {
             }
             grant => grant.map(|grant| grant.response),
         };
-        let (time_ms, started) = (now_ms(), Instant::now());
+        let time_ms = now_ms();
+        let started = Instant::now();
         let outcome = self.download_and_store(request, known).await.unwrap_or_else(|error| failed(&error));
         Health::of(&request.url, request.authorization.as_ref()).record(signal(&outcome), started);
         self.grants.update(request, time_ms, &outcome).await;
@@ -196,7 +197,8 @@ impl Upstream {
         request: &DocumentRequest,
         known: Option<DocumentRecord>,
     ) -> Result<(DocumentOutcome, Option<Buffer>), ImportError> {
-        let (url, (method, headers)) = (&request.url, request_head(request, known.as_ref()));
+        let url = &request.url;
+        let (method, headers) = request_head(request, known.as_ref());
         let file = self.imports.sources.logins.file(url, request.authorization.clone());
         self.peers.metrics.mirror_upstream_requests.inc();
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, file.send(method, headers)).await;
@@ -231,7 +233,8 @@ impl Upstream {
             let body = buffer.map(|mut buffer| buffer.take_bytes()).unwrap_or_default();
             return Ok(refused(status, headers, body));
         }
-        let (headers, mut final_url) = (select_headers(&response, DOCUMENT_HEADERS), response.url().clone());
+        let headers = select_headers(&response, DOCUMENT_HEADERS);
+        let mut final_url = response.url().clone();
         final_url.set_query(None);
         let buffer = match request.method {
             DocumentMethod::Get => decoded_body(url, response, &self.budget, MAX_DOCUMENT_BYTES).await?,
@@ -241,7 +244,8 @@ impl Upstream {
         if request.checksum.as_ref().is_some_and(|checksum| !checksum.matches(body)) {
             return Err(RemoteError::Damaged(url.clone()).into());
         }
-        let (blob, size_bytes) = (BlobId::of(body), body.len() as u64);
+        let blob = BlobId::of(body);
+        let size_bytes = body.len() as u64;
         let text = (body.len() <= MAX_INLINE_BYTES).then(|| String::from_utf8(body.to_vec()).ok()).flatten();
         let url = redact_url(final_url.as_str());
         Ok((DocumentOutcome::Found(DocumentRecord { url, headers, blob, size_bytes, text }), Some(buffer)))

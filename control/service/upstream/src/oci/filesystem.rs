@@ -78,7 +78,8 @@ impl FileSystem {
         }
         let last = names.pop().unwrap_or_default();
         let mut pending: Vec<&[u8]> = names.into_iter().rev().collect();
-        let (mut directory, mut links) = (Vec::new(), 0);
+        let mut directory = Vec::new();
+        let mut links = 0;
         while let Some(name) = pending.pop() {
             if name == b".." {
                 let length = ancestors(&directory).next_back().map_or(0, <[u8]>::len);

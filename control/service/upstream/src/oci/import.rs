@@ -110,7 +110,8 @@ async fn read_manifest(
 
 async fn plan(session: &Session<'_>, image: &ImageUrl, import: &Import) -> anyhow::Result<Plan> {
     let platform = image.platform.clone().unwrap_or_else(native_platform);
-    let (is_layout, mut reference) = (image.is_layout == Some(true), image.reference.clone());
+    let is_layout = image.is_layout == Some(true);
+    let mut reference = image.reference.clone();
     ensure!(is_layout || platform != "all", "platform=all needs format=layout");
     for _ in 0..MAX_MANIFESTS {
         let (digest, document, manifest) = read_manifest(session, &reference).await?;

@@ -92,8 +92,8 @@ impl Manifest {
         let is_image = self.artifact_type.is_none()
             && self.config.as_ref().is_some_and(|config| IMAGE_CONFIGS.contains(&&*config.media_type));
         let is_tar = layer.media_type.split(['.', '+']).any(|word| word == "tar");
-        let (model_path, title) =
-            (annotation("org.cncf.model.filepath"), annotation("org.opencontainers.image.title"));
+        let model_path = annotation("org.cncf.model.filepath");
+        let title = annotation("org.opencontainers.image.title");
         // ORAS gives plain files the type of a tar layer, so a title takes precedence over the type.
         if is_tar && (is_image || model_path.is_some() || title.is_none())
             || annotation("io.deis.oras.content.unpack").is_some_and(|value| value == "true")

@@ -83,8 +83,8 @@ impl Session<'_> {
         if let Reference::Digest(digest) = reference {
             return self.manifest_by_digest(digest.clone()).await;
         }
-        let (mirror, request) =
-            (&self.registries.mirror, self.request(&Resource::Manifest(reference.clone())));
+        let mirror = &self.registries.mirror;
+        let request = self.request(&Resource::Manifest(reference.clone()));
         let head = mirror.head(&request, DocumentMethod::Get).await?;
         if let Some(digest) = head.header("docker-content-digest").and_then(parse_digest) {
             let manifest = self.manifest_by_digest(digest.clone()).await?;

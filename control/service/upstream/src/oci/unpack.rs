@@ -112,7 +112,8 @@ impl Unpacker {
 
     fn store(&mut self, size_bytes: u64, content: &mut impl Read) -> anyhow::Result<Kind> {
         if size_bytes <= PACKED_FILE_BYTES {
-            let (mut bytes, offset) = (vec![0; size_bytes as usize], self.spool_bytes);
+            let mut bytes = vec![0; size_bytes as usize];
+            let offset = self.spool_bytes;
             content.read_exact(&mut bytes)?;
             self.spool_bytes += size_bytes;
             ensure!(
@@ -123,7 +124,8 @@ impl Unpacker {
             self.spool.write_all_at(&bytes, offset)?;
             return Ok(Kind::File(SizedBlob { blob: BlobId::of(&bytes), size_bytes }, Some(offset)));
         }
-        let ((reader, mut writer), velod) = (io::pipe()?, self.velod.clone());
+        let (reader, mut writer) = io::pipe()?;
+        let velod = self.velod.clone();
         let ingest = velo_runtime::spawn(async move { velod.ingest_sized(size_bytes, reader.into()).await });
         // If velod closes the pipe, its own error has the cause.
         if let Err(error) = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, content), &mut writer)
@@ -137,7 +139,8 @@ impl Unpacker {
 
     /// Stores the tree of the selected entries.
     pub(super) fn finish(self, filter: &PathFilter) -> anyhow::Result<ObjectId> {
-        let (mut writer, mut entries) = (TreeWriter::new(&self.velod), self.files.sorted());
+        let mut writer = TreeWriter::new(&self.velod);
+        let mut entries = self.files.sorted();
         entries.retain(|(path, inode)| filter.selects(path, inode.kind == Kind::Directory));
         ensure!(filter.is_empty() || !entries.is_empty(), "no file matches the path and the patterns");
         for (path, inode) in entries {

@@ -182,7 +182,8 @@ impl FileRead {
             // The node copies or verifies the pieces of such a file when they are awaited.
             _ => vec![(awaited.start, awaited.end)],
         };
-        let (key, inode) = (Some(blob.to_string()), inode(&file.into()));
+        let key = Some(blob.to_string());
+        let inode = inode(&file.into());
         Ok(ReadView { key, inode, verified: true, ready, ..ReadView::default() })
     }
 
@@ -192,7 +193,8 @@ impl FileRead {
         planned: &Planned,
         awaited: &Range<u64>,
     ) -> Result<ReadView, ReadError> {
-        let (room_bytes, len) = (reads.content.room_bytes().await?, awaited.end - awaited.start);
+        let room_bytes = reads.content.room_bytes().await?;
+        let len = awaited.end - awaited.start;
         if planned.size_bytes > Some(room_bytes) && len + 2 * PIECE_BYTES > room_bytes / 2 {
             let message = format!(
                 "the node's store has room for {}, but a range of {} from a larger file needs twice its size: \

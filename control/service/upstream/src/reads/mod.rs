@@ -195,7 +195,9 @@ impl Reads {
     ) -> Result<ReadView, ReadError> {
         let mut window = Window::new(position_bytes, self.content.room_bytes().await?);
         window.fit_to(plan[0].size_bytes.unwrap_or(0));
-        let (mut jobs, mut first_share, mut is_local) = (None, None, true);
+        let mut jobs = None;
+        let mut first_share = None;
+        let mut is_local = true;
         for planned in plan {
             let (Some(file), share) = (files.get_mut(&planned.key), window.take(&planned.ranges)) else {
                 continue;

@@ -57,8 +57,8 @@ impl Window {
     pub(super) fn take(&mut self, planned: &[Range<u64>]) -> Share {
         let mut share = Share { ranges: Vec::new(), is_all: true, offset_bytes: self.offset_bytes };
         for range in planned {
-            let (len, free_bytes) =
-                (range.end - range.start, self.size_bytes.saturating_sub(self.offset_bytes));
+            let len = range.end - range.start;
+            let free_bytes = self.size_bytes.saturating_sub(self.offset_bytes);
             let taken = if self.offset_bytes == 0 { len } else { len.min(free_bytes) };
             share.ranges.extend((taken > 0).then(|| range.start..range.start + taken));
             share.is_all &= taken == len;

@@ -101,7 +101,8 @@ impl Warming {
         content: &WarmContent,
         selector: &str,
     ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
-        let (mut candidates, mut down) = (Vec::new(), Vec::new());
+        let mut candidates = Vec::new();
+        let mut down = Vec::new();
         let silent = self.cluster.silent_members().await;
         let count = selector.parse::<u16>().ok();
         let is_eligible =
@@ -112,7 +113,8 @@ impl Warming {
             .iter()
             .filter(|entry| !entry.has_left() && is_eligible(&entry.member.record))
         {
-            let (node, record) = (entry.member.node(), &entry.member.record);
+            let node = entry.member.node();
+            let record = &entry.member.record;
             let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
             if self.cluster.tenure(entry).is_up() && !silent.contains(&node) {
                 candidates.push(candidate);
@@ -322,7 +324,8 @@ impl Warming {
             unfinished.map(|target| self.send(target.node, WarmingRequest::Stop(target.state.number)));
         join_all(stop_requests).await;
         for target in warm.nodes.lock().iter_mut().filter(|target| target.state.ended.is_none()) {
-            let (code, reason) = (ErrorCode::Cancelled, "the request was stopped".to_owned());
+            let code = ErrorCode::Cancelled;
+            let reason = "the request was stopped".to_owned();
             target.state.ended = Some(WarmEnd::Failed { code, reason });
         }
     }

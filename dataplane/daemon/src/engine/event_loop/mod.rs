@@ -218,7 +218,8 @@ impl Engine {
     }
 
     fn handle_message(&mut self, now: u64, node: NodeId, message: PeerMessage) {
-        let (jobs, wants) = (self.transfers.jobs(), self.transfers.wants());
+        let jobs = self.transfers.jobs();
+        let wants = self.transfers.wants();
         match message {
             PeerMessage::Interest { blobs } => self.swarm.handle_interest(node, blobs, wants),
             PeerMessage::Done { blobs } => {
@@ -263,7 +264,8 @@ impl Engine {
     }
 
     fn update_gauges(&self) {
-        let (metrics, wants) = (&self.shared.metrics, self.transfers.wants());
+        let metrics = &self.shared.metrics;
+        let wants = self.transfers.wants();
         *metrics.planner.lock() = self.swarm.planner.counters();
         metrics.set_degraded(self.transport.degraded_fabrics());
         metrics.gauges.blobs_missing.store(wants.len() as u64, Relaxed);

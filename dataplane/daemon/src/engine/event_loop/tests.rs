@@ -213,7 +213,8 @@ impl Fixture {
 
     /// Starts a job for a small blob, and lets the peer announce it.
     fn start_pull(&mut self, content: &[u8]) {
-        let (blob, size) = (BlobId::of(content), Some(content.len() as u64));
+        let blob = BlobId::of(content);
+        let size = Some(content.len() as u64);
         let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
         let request = PullRequest { roots, sizes: vec![size], sources: vec![PEER], ..PullRequest::default() };
         self.handle.pull(request).expect("a job");
@@ -234,7 +235,8 @@ fn queue_pair_failure_reroutes_reads_without_penalising_the_peer() {
     let first = fixture.add_path(1, Fabric::Rdma);
     let second = fixture.add_path(2, Fabric::Rdma);
 
-    let (mut commands, mut other_commands) = (Vec::new(), Vec::new());
+    let mut commands = Vec::new();
+    let mut other_commands = Vec::new();
     fixture.start_pull(b"one");
     let (path, tag) = fixture.next_read(1, &mut commands);
     assert_eq!(path, first);

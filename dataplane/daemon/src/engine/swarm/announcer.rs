@@ -64,7 +64,8 @@ impl Announcer {
         // A response can be a large have-map, so send only one for each blob.
         blobs.sort();
         blobs.dedup();
-        let (mut wanted, mut to_look_up) = (Vec::new(), Vec::new());
+        let mut wanted = Vec::new();
+        let mut to_look_up = Vec::new();
         let lookups = self.lookups.get(&node).copied().unwrap_or(0);
         let subscriptions = self.by_peer.entry(node).or_default();
         for blob in blobs {

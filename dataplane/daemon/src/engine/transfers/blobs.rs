@@ -188,7 +188,8 @@ impl Transfers {
 
     /// Starts the task that finds the stored part of a blob, or copies it locally.
     fn open(&mut self, blob: BlobId) {
-        let (trees, is_whole) = (self.trees_of(&blob), !self.is_on_demand(&blob));
+        let trees = self.trees_of(&blob);
+        let is_whole = !self.is_on_demand(&blob);
         let Some(want) = self.wants.get_mut(&blob) else { return };
         want.stage = Stage::Opening;
         let sink = want.clone_sink();
@@ -196,7 +197,9 @@ impl Transfers {
             if sink.is_some() { self.store.can_copy(&blob) } else { Ok(self.store.is_received(&blob)) };
         let work = if is_local_copy.unwrap_or(false) { Work::Copy } else { Work::Task };
         want.copied = Arc::default();
-        let (serial, kind, trusted_bytes) = (want.serial, want.kind, want.trusted_bytes);
+        let serial = want.serial;
+        let kind = want.kind;
+        let trusted_bytes = want.trusted_bytes;
         let sink = sink.map(|file| Sink { file, copied: Arc::downgrade(&want.copied) });
         self.tasks.push_for(
             want.sink.as_ref(),
@@ -234,7 +237,8 @@ impl Transfers {
             }
             Ok(OpenOutcome::Partial { target, staging }) => {
                 // Read the have-map only now: an earlier job's reads may have completed since the task ran.
-                let (size_bytes, have) = (staging.size_bytes(), staging.have());
+                let size_bytes = staging.size_bytes();
+                let have = staging.have();
                 draft_values = target.draft().map(|draft| draft.values(0, usize::MAX));
                 want.target = Some(target);
                 want.stage = Stage::Active;
@@ -322,7 +326,8 @@ impl Transfers {
         let Some(want) = self.wants.get_mut(&blob) else { return };
 
         swarm.announcer.cancel_update(&blob);
-        let (lost_bytes, trusted_bytes) = (std::mem::take(&mut want.done_bytes), want.trusted_bytes);
+        let lost_bytes = std::mem::take(&mut want.done_bytes);
+        let trusted_bytes = want.trusted_bytes;
         self.jobs.update_status(&want.jobs, |job| {
             job.done_bytes -= lost_bytes;
             job.progress_at = now;

@@ -335,7 +335,8 @@ impl Transfers {
     /// Marks each job as running or waiting, and fails jobs whose sources announce only unacceptable sizes.
     fn update_job_states(&mut self, now: u64, swarm: &mut Swarm) {
         let queue_can_progress = self.wants.admitted().any(|blob| self.can_blob_progress(swarm, blob));
-        let (mut failed, mut drained) = (Vec::new(), None);
+        let mut failed = Vec::new();
+        let mut drained = None;
         for id in self.jobs.running().map(|job| job.id).collect::<Vec<_>>() {
             let Some(job) = self.jobs.get(id) else { continue };
             if self.can_job_progress(now, swarm, job, queue_can_progress) {

@@ -85,7 +85,8 @@ impl Transfers {
 
     fn assemble(&mut self, now: u64, swarm: &mut Swarm, tag: Tag, blob: BlobId, index: u64) {
         let piece = self.wants.get_mut(&blob).and_then(|want| {
-            let (patch, target) = (want.patch.clone()?, want.target.clone()?);
+            let patch = want.patch.clone()?;
+            let target = want.target.clone()?;
             let gaps =
                 patch.gaps(index)?.iter().map(|gap| want.gaps.remove(&gap.start)).collect::<Option<_>>()?;
             Some(PatchedPiece { tag, target, index, patch, gaps })

@@ -20,7 +20,9 @@ impl Transfers {
     /// Starts the task that checks a received outboard and stages the blob under it.
     pub(crate) fn check_outboard(&self, tag: Tag, blob: BlobId, size_bytes: u64, bytes: Vec<u8>) {
         let Some(want) = self.wants.get(&blob) else { return };
-        let (kind, trusted_bytes, sink) = (want.kind, want.trusted_bytes, want.clone_sink());
+        let kind = want.kind;
+        let trusted_bytes = want.trusted_bytes;
+        let sink = want.clone_sink();
         let outboard = UncheckedOutboard {
             blob,
             bytes,
@@ -126,7 +128,8 @@ impl Transfers {
     ) {
         match verdict {
             Verdict::Good { tag, target, index, bytes, hole, is_new } => {
-                let (blob, bytes) = (target.blob(), u64::from(bytes));
+                let blob = target.blob();
+                let bytes = u64::from(bytes);
                 let node = swarm.reads.remove(tag).and_then(|read| read.node);
                 let counters = &self.shared.metrics.counters;
                 if is_new {

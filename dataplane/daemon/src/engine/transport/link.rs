@@ -214,8 +214,10 @@ impl Link {
     pub(super) fn least_loaded_path(&mut self, is_in_other_zone: impl FnOnce() -> bool) -> Option<&mut Path> {
         let best = self.preferred_rank().or_else(|| self.usable_paths().map(|path| path.rank).min())?;
         let candidates = self.usable_paths().filter(|path| path.rank == best);
-        let (first, count) = (candidates.clone().next()?, candidates.clone().count());
-        let (mut start, mut used) = (0, count);
+        let first = candidates.clone().next()?;
+        let count = candidates.clone().count();
+        let mut start = 0;
+        let mut used = count;
         let reads_per_path = match (count > 1).then(is_in_other_zone) {
             Some(true) if is_packet_fabric(first.fabric) => Some(READS_PER_REMOTE_PATH),
             Some(false) if first.fabric == Fabric::Tcp => Some(READS_PER_NEAR_STREAM),

@@ -181,7 +181,8 @@ mod tests {
     #[test]
     fn chooses_a_protection_that_both_sides_support() {
         use PathProtection::{Aes128Gcm, ChaCha20Poly1305, Trusted};
-        let (aes_first, chacha_first) = ([Aes128Gcm, ChaCha20Poly1305], [ChaCha20Poly1305, Aes128Gcm]);
+        let aes_first = [Aes128Gcm, ChaCha20Poly1305];
+        let chacha_first = [ChaCha20Poly1305, Aes128Gcm];
         assert_eq!(choose_protection(&aes_first, &aes_first), Some(Aes128Gcm));
         assert_eq!(choose_protection(&aes_first, &chacha_first), Some(ChaCha20Poly1305));
         assert_eq!(choose_protection(&chacha_first, &chacha_first), Some(ChaCha20Poly1305));

@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn equal_hosts_pair_equal_rails_even_if_one_is_down() {
-        let (all, with_gap) = (host(&[400; 8]), host(&[400, 0, 400, 400, 400, 400, 400, 400]));
+        let all = host(&[400; 8]);
+        let with_gap = host(&[400, 0, 400, 400, 400, 400, 400, 400]);
         let offered = [&with_gap[..1], &with_gap[2..]].concat();
         let pairs = pair_ports(&all, &offered, |_, _| Some(Reach::Direct));
         assert_eq!(pairs.len(), 7);
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn without_an_equal_rail_the_numa_node_decides() {
-        let (local, remote) = (host(&[400; 8]), host(&[400; 8]));
+        let local = host(&[400; 8]);
+        let remote = host(&[400; 8]);
         assert_eq!(pair_ports(&[local[3], local[7]], &remote[4..5], |_, _| Some(Reach::Direct)), [(1, 0)]);
     }
 }

@@ -110,7 +110,8 @@ impl From<RdmaError> for PairError {
 
 /// Runs an operation for a session. May block.
 pub(super) fn run(node: NodeId, session: u64, operation: PairOperation) -> PairResult {
-    let (step, mut batch) = (operation.step(), PairBatch::default());
+    let step = operation.step();
+    let mut batch = PairBatch::default();
     let outcome = match operation {
         PairOperation::Prepare(slots) => {
             in_parallel(slots, |slot| (slot.port, slot.prepare()))

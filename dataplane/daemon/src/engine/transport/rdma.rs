@@ -315,7 +315,8 @@ impl RdmaFabric {
     ) -> Option<(usize, PortCarrier)> {
         let carrier = self.ports[port].record_attempt(now, result, metrics);
         self.publish_state(metrics);
-        let (carrier, port) = (carrier?, &self.ports[port]);
+        let carrier = carrier?;
+        let port = &self.ports[port];
         metrics.notes.set(
             Subject::Port(port.worker),
             format!("rdma at {} is back and is used again", port.device_port),

@@ -53,7 +53,8 @@ impl CallTree {
             return;
         }
         let colour = name.bytes().fold(7u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
-        let (hue, lightness) = (10 + colour % 45, 62 + colour / 45 % 16);
+        let hue = 10 + colour % 45;
+        let lightness = 62 + colour / 45 % 16;
         let name = escape_xml(name);
         let _ = writeln!(
             svg,
@@ -115,7 +116,9 @@ mod tests {
             };
             (value("data-x"), value("data-w"), value("rect y"))
         };
-        let (worker, poll, read) = (frame("worker"), frame("poll&lt;T&gt;"), frame("read"));
+        let worker = frame("worker");
+        let poll = frame("poll&lt;T&gt;");
+        let read = frame("read");
         assert_eq!((frame("engine").1, worker.0, worker.1, poll.1, read.1), (0.2, 0.2, 0.8, 0.8, 0.6));
         assert!(read.2 < poll.2 && poll.2 < worker.2 && worker.2 < frame("all").2);
         assert!(svg.contains("velod &amp; co") && call_tree.samples() == 100);

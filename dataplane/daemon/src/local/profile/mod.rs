@@ -55,7 +55,8 @@ pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> b
     }
     let report = guard.report().build().map_err(to_error)?;
     drop(guard);
-    let (mut call_tree, mut symbolized_samples) = (CallTree::default(), 0);
+    let mut call_tree = CallTree::default();
+    let mut symbolized_samples = 0;
     for (frames, samples) in &report.data {
         let samples = u64::try_from(*samples).unwrap_or(0);
         let mut functions = function_names(frames);

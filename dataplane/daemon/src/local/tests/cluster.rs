@@ -13,7 +13,8 @@ use crate::session::tests::authority::Authority;
 use crate::session::tests::eventually;
 
 fn start_two_nodes(authority: &Authority) -> (Velod, Velod) {
-    let (a, b) = (Velod::new(authority), Velod::new(authority));
+    let a = Velod::new(authority);
+    let b = Velod::new(authority);
     for velod in [&a, &b] {
         velod.client().set_members(vec![a.member(), b.member()]).expect("members");
     }
@@ -214,7 +215,8 @@ fn revocation_request_blocks_the_peer() {
 fn a_deferred_job_can_be_cancelled_and_starts_when_its_lease_expires() {
     let (a, b) = start_two_nodes(&Authority::new());
     let root = put(&a, &noise(300_000, 1));
-    let (mut client, pull) = (b.client(), Pull { roots: vec![root], ..Pull::default() });
+    let mut client = b.client();
+    let pull = Pull { roots: vec![root], ..Pull::default() };
     let [cancelled, job] = [(); 2].map(|()| client.pull_deferred(&pull).expect("a job"));
     let progress = velo_socket::Preparation { sources: [(a.node, 7)].into(), ..Default::default() };
     let report = |job| velo_socket::Request::ReportPreparation { job, progress: progress.clone() };
@@ -233,7 +235,8 @@ fn a_deferred_job_can_be_cancelled_and_starts_when_its_lease_expires() {
 fn a_withheld_blob_is_fetched_when_its_lease_expires() {
     let (a, b) = start_two_nodes(&Authority::new());
     let [withheld, other] = [1, 2].map(|seed| put(&a, &noise(300_000, seed)));
-    let (mut client, pull) = (b.client(), Pull { roots: vec![withheld, other], ..Pull::default() });
+    let mut client = b.client();
+    let pull = Pull { roots: vec![withheld, other], ..Pull::default() };
     let job = client.pull_deferred(&pull).expect("a job");
     let jobs = &b.local.as_ref().expect("running").context.jobs;
     jobs.withhold(job, vec![(withheld.blob, velo_socket::Withholding::All)]).expect("withheld");

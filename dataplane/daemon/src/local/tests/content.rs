@@ -163,7 +163,8 @@ fn metadata_supports_compare_and_set() {
 fn invalid_requests_fail_without_affecting_others() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
-    let (missing_blob, extra_file) = (BlobId::of(b"nothing"), file(b"1"));
+    let missing_blob = BlobId::of(b"nothing");
+    let extra_file = file(b"1");
     assert_eq!(error_code(client.call(&Request::Jobs, &[extra_file.as_fd()])), ErrorCode::Invalid);
     assert_eq!(
         error_code(client.call(&Request::PutFiles { put: 1, count: 2 }, &[extra_file.as_fd()])),

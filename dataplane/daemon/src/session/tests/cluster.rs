@@ -38,7 +38,8 @@ fn next_message(node: &Node) -> PeerMessage {
 #[test]
 fn messages_go_both_ways_in_order() {
     let authority = Authority::new();
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     connect_nodes(&a, &b);
     for number in 0..100 {
         a.sessions.send(b.node, have(number));
@@ -63,13 +64,15 @@ fn data_streams_are_encrypted_unless_both_trust_the_network() {
     let authority = Authority::new();
     for (a_trusts, b_trusts) in [(false, false), (true, false), (false, true), (true, true)] {
         let trusting = |trusted| Node::with(&authority, key(), 3600, |options| options.trusted = trusted);
-        let (a, b) = (trusting(a_trusts), trusting(b_trusts));
+        let a = trusting(a_trusts);
+        let b = trusting(b_trusts);
         connect_nodes(&a, &b);
         // The accepting side can open streams too, because the hello has the peer's addresses.
         for (opener, other) in [(&a, &b), (&b, &a)] {
             opener.sessions.open_streams(other.node, 3);
             for _ in 0..3 {
-                let (outgoing, incoming) = (next_stream(opener), next_stream(other));
+                let outgoing = next_stream(opener);
+                let incoming = next_stream(other);
                 assert_eq!(outgoing.tls.is_none(), a_trusts && b_trusts);
                 assert_eq!(incoming.tls.is_none(), a_trusts && b_trusts);
             }
@@ -96,7 +99,8 @@ fn an_unreachable_peer_opens_the_streams_itself() {
 #[test]
 fn calls_are_answered_refused_or_time_out() {
     let authority = Authority::new();
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     a.sessions.set_members(vec![b.member()]);
     let caller_node = a.node;
     let unanswered = a.sessions.call(b.node, vec![1], TIMEOUT).expect_err("no call handler");
@@ -133,7 +137,8 @@ fn calls_are_answered_refused_or_time_out() {
 
     // An outstanding call fails when the session ends.
     std::thread::scope(|scope| {
-        let (sessions, node) = (&a.sessions, b.node);
+        let sessions = &a.sessions;
+        let node = b.node;
         let waiting = scope.spawn(move || sessions.call(node, vec![1], TIMEOUT));
         std::thread::sleep(Duration::from_millis(200));
         b.sessions.close(a.node, "test");
@@ -145,13 +150,15 @@ fn calls_are_answered_refused_or_time_out() {
 #[test]
 fn simultaneous_dials_result_in_one_session() {
     let authority = Authority::new();
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     let (small, large) = if a.node < b.node { (&a, &b) } else { (&b, &a) };
     small.sessions.set_members(vec![large.member()]);
     large.sessions.set_members(vec![small.member()]);
     for round in 0..20u8 {
         std::thread::scope(|scope| {
-            let (small, large) = ((&small.sessions, small.node), (&large.sessions, large.node));
+            let small = (&small.sessions, small.node);
+            let large = (&large.sessions, large.node);
             scope.spawn(move || small.0.connect(large.1));
             scope.spawn(move || large.0.connect(small.1));
         });
@@ -180,7 +187,8 @@ fn simultaneous_dials_result_in_one_session() {
 #[test]
 fn a_hanging_dial_only_delays_an_incoming_connection() {
     let authority = Authority::new();
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     let (small, large) = if a.node < b.node { (&a, &b) } else { (&b, &a) };
     // The smaller id's dial hangs at addresses that accept but never respond. Only the last address works.
     let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
@@ -204,7 +212,8 @@ fn a_hanging_dial_only_delays_an_incoming_connection() {
 #[test]
 fn a_restarted_peer_replaces_its_old_session() {
     let authority = Authority::new();
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     connect_nodes(&a, &b);
     let key = rcgen::KeyPair::from_pem(&b.key.serialize_pem()).expect("the same key");
     // The old process hangs: it neither answers nor closes.
@@ -223,7 +232,8 @@ fn a_restarted_peer_replaces_its_old_session() {
 fn enforces_max_sessions() {
     let authority = Authority::new();
     let small = Node::with(&authority, key(), 3600, |options| options.max_sessions = 1);
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     for node in [&a, &b] {
         node.sessions.set_members(vec![small.member()]);
     }
@@ -275,7 +285,8 @@ fn listens_on_ipv4_and_ipv6_and_reports_a_busy_port() {
 #[test]
 fn new_and_connected_peers_learn_of_a_drain() {
     let authority = Authority::new();
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     a.sessions.set_drained(true);
     connect_nodes(&a, &b);
     eventually("the new peer knows", || b.sessions.is_drained(&a.node));

@@ -87,7 +87,8 @@ fn a_direct_session_replaces_a_relayed_one() {
 fn a_node_may_refuse_to_relay() {
     let nodes = nodes(["a", "a", "b"], false);
     open(&nodes, &[(0, 1), (1, 2)]);
-    let (shared, route) = (&nodes[0].sessions.shared, [nodes[1].node, nodes[2].node]);
+    let shared = &nodes[0].sessions.shared;
+    let route = [nodes[1].node, nodes[2].node];
     let circuit = shared.runtime.block_on(crate::session::circuit::extend(shared, &[], &route));
     assert!(circuit.is_err_and(|reason| reason.contains("net.relay")));
 }

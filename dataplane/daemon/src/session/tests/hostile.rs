@@ -103,7 +103,8 @@ fn both_nodes_learn_that_a_release_is_too_old() {
 fn rejects_invalid_hellos() {
     let authority = Authority::new();
     let target = Node::new(&authority);
-    let (client_key, other) = (key(), node_of(&key()));
+    let client_key = key();
+    let other = node_of(&key());
     let good = Hello {
         version: VERSION,
         cluster: authority.cluster(),
@@ -160,7 +161,8 @@ fn limits_streams_requested_by_a_peer() {
         stream.write_all(&Frame::OpenStreams(16).encode().expect("encode")).expect("sent");
     }
     // The listener never completes a handshake, so all attempts stay pending.
-    let (started, mut first) = (std::time::Instant::now(), None);
+    let started = std::time::Instant::now();
+    let mut first = None;
     let mut connections = Vec::new();
     // Wait as long as needed for the first connection. Excess connections would follow shortly.
     while first.map_or(started.elapsed() < Duration::from_secs(60), |at: std::time::Instant| {
@@ -211,7 +213,8 @@ fn pings_are_answered_and_stray_replies_ignored() {
     for seq in 0..200 {
         stream.write_all(&Frame::Call { seq, payload: vec![] }.encode().expect("encode")).expect("sent");
     }
-    let (mut served, mut refused) = (0, 0);
+    let mut served = 0;
+    let mut refused = 0;
     while served + refused < 200 {
         match read(&mut stream) {
             Frame::Reply { reply: Ok(_), .. } => served += 1,

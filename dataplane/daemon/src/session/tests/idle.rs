@@ -15,7 +15,8 @@ fn node(authority: &Authority, idle_sessions: usize, idle_after: Duration) -> No
 
 #[test]
 fn only_the_newest_idle_sessions_stay_and_those_that_the_peer_needs() {
-    let (authority, short) = (Authority::new(), Duration::from_millis(60));
+    let authority = Authority::new();
+    let short = Duration::from_millis(60);
     let hub = node(&authority, 1, short);
     let needed = node(&authority, 16, Duration::from_secs(3600));
     let others = [(); 3].map(|()| node(&authority, 16, short));
@@ -29,8 +30,10 @@ fn only_the_newest_idle_sessions_stay_and_those_that_the_peer_needs() {
 
 #[test]
 fn calls_in_both_directions_arrive_once_while_sessions_end() {
-    let (authority, idle_after) = (Authority::new(), Duration::from_millis(6));
-    let (a, b) = (node(&authority, 0, idle_after), node(&authority, 0, idle_after));
+    let authority = Authority::new();
+    let idle_after = Duration::from_millis(6);
+    let a = node(&authority, 0, idle_after);
+    let b = node(&authority, 0, idle_after);
     let served = Arc::new(AtomicUsize::new(0));
     for node in [&a, &b] {
         node.sessions.set_members(vec![a.member(), b.member()]);

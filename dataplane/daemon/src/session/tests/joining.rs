@@ -20,7 +20,9 @@ const SECRET: [u8; 16] = [5; 16];
 /// Handles join requests like velo-control, and returns their count.
 fn handle_joins(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
     let requests = Arc::new(AtomicUsize::new(0));
-    let (count, authority, member) = (requests.clone(), authority.clone(), server.member());
+    let count = requests.clone();
+    let authority = authority.clone();
+    let member = server.member();
     server.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
         count.fetch_add(1, Ordering::Relaxed);
         assert!(matches!(from, Caller::Unauthenticated(address) if address.ip().is_loopback()));
@@ -80,7 +82,8 @@ fn joins_with_a_valid_token() {
 
 #[test]
 fn another_cluster_never_learns_the_secret() {
-    let (authority, foreign) = (Arc::new(Authority::new()), Arc::new(Authority::new()));
+    let authority = Arc::new(Authority::new());
+    let foreign = Arc::new(Authority::new());
     let server = Node::new(&foreign);
     let requests = handle_joins(&server, &foreign);
     let dir = tempfile::tempdir().expect("a directory");
@@ -113,7 +116,8 @@ fn joins_are_limited_and_need_velo_control() {
     let error = join(dir.path(), &address, &token, || ()).expect_err("no velo-control");
     assert!(error.to_string().contains("velo-control"), "{error}");
     let requests = handle_joins(&server, &authority);
-    let (mut attempts, mut was_limited) = (0, false);
+    let mut attempts = 0;
+    let mut was_limited = false;
     while !was_limited {
         let error = join(dir.path(), &address, &token, || was_limited = true).expect_err("refused");
         assert!(error.to_string().contains("not one of this cluster"), "{error}");
@@ -127,7 +131,8 @@ fn joins_are_limited_and_need_velo_control() {
 fn a_burst_of_valid_joins_succeeds() {
     let authority = Arc::new(Authority::new());
     let server = Node::new(&authority);
-    let (requests, address) = (handle_joins(&server, &authority), server.address().to_string());
+    let requests = handle_joins(&server, &authority);
+    let address = server.address().to_string();
     let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
     std::thread::scope(|scope| {
         for _ in 0..60 {

@@ -115,9 +115,12 @@ fn hello(authority: &Authority, node: NodeId, version: u32) -> Vec<u8> {
 
 #[test]
 fn unauthenticated_peers_receive_no_data() {
-    let (authority, foreign) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let foreign = Authority::new();
     let target = Node::new(&authority);
-    let (member_key, outsider, revoked) = (key(), key(), key());
+    let member_key = key();
+    let outsider = key();
+    let revoked = key();
     target.sessions.set_revoked(vec![node_of(&revoked)]);
     type Case<'a> = (&'a str, Option<(&'a Authority, &'a KeyPair, i64, i64)>, NodeId);
     let cases: [Case<'_>; 5] = [
@@ -173,7 +176,8 @@ fn non_tls_connections_receive_no_data() {
 fn rejects_forged_and_replayed_preambles() {
     let authority = Authority::new();
     let trusting = || Node::with(&authority, key(), 3600, |options| options.trusted = true);
-    let (a, b) = (trusting(), trusting());
+    let a = trusting();
+    let b = trusting();
     connect_nodes(&a, &b);
     let session = a.sessions.shared.registry.get(&b.node).expect("a session");
     let preamble =
@@ -199,8 +203,10 @@ fn rejects_forged_and_replayed_preambles() {
 
 #[test]
 fn a_server_of_another_cluster_gets_no_session() {
-    let (authority, foreign) = (Authority::new(), Authority::new());
-    let (a, b) = (Node::new(&authority), Node::new(&foreign));
+    let authority = Authority::new();
+    let foreign = Authority::new();
+    let a = Node::new(&authority);
+    let b = Node::new(&foreign);
     a.sessions.set_members(vec![b.member()]);
     a.sessions.connect(b.node);
     a.wait_down(b.node);
@@ -216,7 +222,8 @@ fn a_server_of_another_cluster_gets_no_session() {
 #[test]
 fn revocation_ends_live_sessions_and_survives_a_restart() {
     let authority = Authority::new();
-    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    let a = Node::new(&authority);
+    let b = Node::new(&authority);
     connect_nodes(&a, &b);
     a.sessions.set_revoked(vec![b.node]);
     assert!(a.wait_down(b.node).contains("revoked"));
@@ -288,9 +295,11 @@ fn half_open_connections_are_limited_and_time_out() {
 
 #[test]
 fn an_expired_node_requests_renewal_only_from_members() {
-    let (authority, foreign) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let foreign = Authority::new();
     let expired_node = Node::with(&authority, key(), -10, |_| {});
-    let (member, outsider) = (Node::new(&authority), Node::new(&foreign));
+    let member = Node::new(&authority);
+    let outsider = Node::new(&foreign);
     for node in [&member, &outsider] {
         node.sessions.set_call_handler(Some(Arc::new(|from, payload, reply| {
             assert!(matches!(from, Caller::Unauthenticated(_)), "{from:?}");

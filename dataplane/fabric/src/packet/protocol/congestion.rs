@@ -288,7 +288,8 @@ impl Congestion {
 
     /// Restarts slow start after the peer's address has changed.
     pub(super) fn restart(&mut self, initial_window: u64) {
-        let (segment, end) = (self.segment_bytes, self.round.end_credit);
+        let segment = self.segment_bytes;
+        let end = self.round.end_credit;
         let background = self.background.take();
         *self = Self {
             background,

@@ -99,7 +99,8 @@ mod tests {
         /// Compares the heap with a sorted map.
         #[test]
         fn matches_a_reference_map(steps in prop::collection::vec((0u8..3, 0u32..12, 0u64..50), 1..200)) {
-            let (mut deadlines, mut model) = (Deadlines::default(), BTreeMap::<u32, u64>::new());
+            let mut deadlines = Deadlines::default();
+            let mut model = BTreeMap::<u32, u64>::new();
             for (step, path, when) in steps {
                 match step {
                     0 => {

@@ -113,7 +113,8 @@ impl Endpoint {
     /// # Errors
     /// [`AddPathError`].
     pub fn add_path(&mut self, now: Timestamp, path: NewPath) -> Result<(), AddPathError> {
-        let (id, number) = (path.id, path.keys.number());
+        let id = path.id;
+        let number = path.keys.number();
         if self.by_id.contains_key(&id) {
             return Err(AddPathError::Exists(id));
         }

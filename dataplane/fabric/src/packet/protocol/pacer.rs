@@ -80,7 +80,8 @@ mod tests {
     fn grants_stay_within_the_line_rate() {
         let rate = 1_250_000_000;
         let mut pacer = Pacer::new(Some(rate), 1_500);
-        let (mut spent, mut now) = (0, pacer.ready_at());
+        let mut spent = 0;
+        let mut now = pacer.ready_at();
         while now < 1_000_000_000 {
             pacer.refill(now);
             assert!(pacer.is_ready());

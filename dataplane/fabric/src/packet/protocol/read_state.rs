@@ -204,7 +204,9 @@ impl ReadState {
     pub(super) fn grant(&mut self, credit: u32, at_us: u32, max: u32) -> Option<(u16, u64, u64)> {
         let first = self.wanted.next(self.wanted_from)?;
         let mut candidates = self.wanted.mask(first);
-        let (mut mask, mut bytes, mut last) = (0u64, 0u64, first);
+        let mut mask = 0u64;
+        let mut bytes = 0u64;
+        let mut last = first;
         for _ in 0..max.min(64) {
             if candidates == 0 {
                 break;
@@ -412,7 +414,9 @@ impl ReadState {
     #[cfg(test)]
     fn check(&self) {
         let mut listed = SegmentSet::default();
-        let (mut at, mut previous, mut bytes) = (self.first, NONE, 0);
+        let mut at = self.first;
+        let mut previous = NONE;
+        let mut bytes = 0;
         while at != NONE {
             let granted = self.granted[usize::from(at)];
             assert_eq!(granted.previous, previous);
@@ -531,7 +535,8 @@ mod tests {
         ) {
             let sizes = [1_152, 1_408, 8_896];
             let mut state = state(len, sizes[size]);
-            let (mut credit, mut number) = (0, 0u64);
+            let mut credit = 0;
+            let mut number = 0u64;
             for (step, a, b) in steps {
                 match step {
                     0..=2 => {

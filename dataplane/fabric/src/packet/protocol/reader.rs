@@ -376,7 +376,8 @@ impl Reader {
             }
             return;
         };
-        let (granted_before, segment) = (state.granted_bytes(), u32::from(data.segment));
+        let granted_before = state.granted_bytes();
+        let segment = u32::from(data.segment);
         let stored = state.set_reported_len(data.len)
             && match state.segment_buffer(segment, payload.len()) {
                 SegmentBuffer::Free(buffer) => payload.copy_to(buffer).is_ok(),
@@ -448,7 +449,8 @@ impl Reader {
         if response > u32::MAX / 2 {
             return;
         }
-        let (rtt, response) = (u64::from(rtt.max(1)) * 1_000, u64::from(response.max(1)) * 1_000);
+        let rtt = u64::from(rtt.max(1)) * 1_000;
+        let response = u64::from(response.max(1)) * 1_000;
         self.rtt.add_sample(now, rtt, response);
         if was_declared_lost {
             self.rtt.on_spurious_loss(response);

@@ -41,7 +41,8 @@ impl Reordering {
 
     /// Returns the number of later packets after which a missing one counts as lost.
     pub(super) fn threshold(&self) -> u32 {
-        let (min, max) = (*REORDERING_PACKETS.start(), *REORDERING_PACKETS.end());
+        let min = *REORDERING_PACKETS.start();
+        let max = *REORDERING_PACKETS.end();
         (self.distance + self.distance / 8 + self.margin).clamp(min, max)
     }
 }

@@ -59,7 +59,8 @@ impl SegmentSet {
 
     /// Returns the 64 bits that start at `first`.
     pub(super) fn mask(&self, first: u32) -> u64 {
-        let (index, shift) = (first as usize / 64, first % 64);
+        let index = first as usize / 64;
+        let shift = first % 64;
         let low = self.words.get(index).map_or(0, |word| word >> shift);
         let high = match shift {
             0 => 0,
@@ -70,7 +71,8 @@ impl SegmentSet {
 
     /// Removes the segment `first + i` for each bit i of `mask`.
     pub(super) fn remove_mask(&mut self, first: u32, mask: u64) {
-        let (index, shift) = (first as usize / 64, first % 64);
+        let index = first as usize / 64;
+        let shift = first % 64;
         if let Some(word) = self.words.get_mut(index) {
             *word &= !(mask << shift);
         }
@@ -104,7 +106,8 @@ mod tests {
         /// Compares the set with a `BTreeSet`.
         #[test]
         fn matches_a_reference_set(steps in prop::collection::vec((0u8..4, 0..ALL, any::<u64>()), 1..80)) {
-            let (mut set, mut model) = (SegmentSet::default(), BTreeSet::new());
+            let mut set = SegmentSet::default();
+            let mut model = BTreeSet::new();
             for (step, segment, mask) in steps {
                 let masked = (0..64u32).filter(|i| mask >> i & 1 == 1).map(|i| segment + i).filter(|i| *i < ALL);
                 match step {

@@ -253,7 +253,8 @@ impl Sender {
 
     /// Removes the segments of `credit` from earlier queued grants, so that they are sent only once.
     fn remove_regranted(&mut self, index: usize, credit: &Credit) {
-        let (mut at, mut previous) = (self.slots[index].first_grant, NONE);
+        let mut at = self.slots[index].first_grant;
+        let mut previous = NONE;
         while at != NONE {
             let grant = &mut self.grants[usize::from(at)];
             let distance = i32::from(credit.first) - i32::from(grant.first);
@@ -490,7 +491,8 @@ mod tests {
     const PEER: NodeId = NodeId::from_bytes([0; 32]);
 
     fn read(read: u32) -> ReadRequest {
-        let (blob, read_kind) = (BlobId::from_bytes([0; 32]), ReadKind::Blob);
+        let blob = BlobId::from_bytes([0; 32]);
+        let read_kind = ReadKind::Blob;
         ReadRequest {
             slot: 3,
             read,
@@ -505,7 +507,8 @@ mod tests {
 
     #[test]
     fn loaded_data_without_credit_causes_a_ready() {
-        let (mut events, mut counters) = (VecDeque::new(), EndpointCounters::default());
+        let mut events = VecDeque::new();
+        let mut counters = EndpointCounters::default();
         let mut context = SenderContext { path: 1, peer: PEER, events: &mut events, counters: &mut counters };
         let mut sender = Sender::new();
         let response = |read| {
@@ -537,7 +540,8 @@ mod tests {
 
     #[test]
     fn an_end_covers_the_reads_before_it() {
-        let (mut events, mut counters) = (VecDeque::new(), EndpointCounters::default());
+        let mut events = VecDeque::new();
+        let mut counters = EndpointCounters::default();
         let mut context = SenderContext { path: 1, peer: PEER, events: &mut events, counters: &mut counters };
         let mut sender = Sender::new();
         sender.handle_read(0, &read(5), &mut context);

@@ -189,7 +189,8 @@ impl Completions {
     /// Reports the completions that arrived before their queue pair was adopted.
     fn report_unadopted(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let early = std::mem::take(&mut self.unadopted_completions);
-        let (count, now) = (early.len(), Instant::now());
+        let count = early.len();
+        let now = Instant::now();
         // A completion is queued again if its queue pair still awaits adoption, and dropped if that no longer
         // exists.
         early
@@ -240,7 +241,8 @@ impl Completions {
             }
             return;
         }
-        let (kind, tag) = (completion.id >> 56, (completion.id >> 32 & 0xff_ffff) as u32);
+        let kind = completion.id >> 56;
+        let tag = (completion.id >> 32 & 0xff_ffff) as u32;
         // Work requests complete in order.
         pair.completed = completion.id as u32;
         if kind == Kind::Read as u64
@@ -416,7 +418,8 @@ impl Verbs for Completions {
             };
             let mut own_regions = pair.prepared.iter().flat_map(|prepared| &prepared.lease_regions);
             let region = own_regions.find(|region| region.contains(address.addr())).unwrap_or(region);
-            let (mut rkey, handle) = (region.keys.rkey, region.handle);
+            let mut rkey = region.keys.rkey;
+            let handle = region.handle;
             let remote_address = region.remote_address(address.addr());
             if lease_mode == LeaseMode::Windows {
                 let window =
@@ -510,12 +513,14 @@ impl Verbs for Completions {
 
     fn poll(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let shared = self.queue.device_state();
-        let (table, queue) = (shared.table, self.queue.handle.as_ptr());
+        let table = shared.table;
+        let queue = self.queue.handle.as_ptr();
         // Collect destroyed queue pairs first, so that all their completions are queued before the poll.
         self.draining.extend(self.destroyed.try_iter().map(|destroyed| (destroyed, self.total_polled)));
         let mut count =
             if self.unadopted_completions.is_empty() { 0 } else { self.report_unadopted(callback) };
-        let (mut now, mut empty) = (Instant::now(), false);
+        let mut now = Instant::now();
+        let mut empty = false;
         while count < MAX_COMPLETIONS_PER_POLL && !empty {
             let mut batch = [WorkCompletion::default(); BATCH];
             // SAFETY: the queue is valid, and `batch` has `BATCH` entries.

@@ -328,7 +328,8 @@ mod tests {
         // An irrelevant event must not hide the next one.
         fake.push_event(ASYNC_OTHER);
         fake.push_event(ASYNC_DEVICE);
-        let (started, mut failed) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut failed = false;
         while !failed {
             assert!(started.elapsed() < Duration::from_secs(5), "the device failure was not reported");
             assert!(
@@ -377,7 +378,8 @@ mod tests {
         let qp = completions.adopt(prepared).unwrap();
         fake.set_busy();
         completions.retire(qp);
-        let (started, mut gone) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut gone = false;
         while !gone {
             assert!(started.elapsed() < Duration::from_secs(5), "the queue pair was not destroyed");
             let count = completions.poll(&mut |_, event| gone |= matches!(event, Event::Destroyed { .. }));
@@ -388,7 +390,8 @@ mod tests {
     #[test]
     fn read_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
         let fake = Fake::new("stuck");
-        let (device, pool) = (fake.device(), Pool::new(2 << 20).unwrap());
+        let device = fake.device();
+        let pool = Pool::new(2 << 20).unwrap();
         device.register(&pool, Purpose::ReadTarget).unwrap();
         let mut completions = device.create_completion_queue(1).unwrap();
         let prepared = device.create_queue_pair(completions.queue(), 1).unwrap();
@@ -397,7 +400,8 @@ mod tests {
         let span = Span { address: 1 << 20, rkey: 1, len: 4096 };
         assert!(completions.read(qp, 3, span, pool.take().unwrap()).is_ok());
         completions.retire(qp);
-        let (started, mut events) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut events = Vec::new();
         while events.len() < 2 {
             assert!(started.elapsed() < Duration::from_secs(20), "timed out waiting for events: {events:?}");
             completions.poll(&mut |_, event| match event {

@@ -109,13 +109,14 @@ impl Segments {
         let segment = Some(self.segment(range.file(), start, Purpose::Leased));
         let segment = segment.filter(|segment| end <= segment.range.end)?;
         let region = self.region(&segment, Purpose::Leased)?;
-        let (address, rkey) =
-            (region.remote_address(range.file().address_of(start).addr()), region.keys.rkey);
+        let address = region.remote_address(range.file().address_of(start).addr());
+        let rkey = region.keys.rkey;
         Some(ExposedRange { range: range.clone(), address, rkey, _registration: segment })
     }
 
     fn segment(&self, file: &Arc<MappedFile>, offset_bytes: u64, purpose: Purpose) -> Arc<Segment> {
-        let (start, now) = (offset_bytes - offset_bytes % SEGMENT_BYTES, Instant::now());
+        let start = offset_bytes - offset_bytes % SEGMENT_BYTES;
+        let now = Instant::now();
         let mut table = self.table.lock();
         let (segment, used_at) = table.entry((file.address_of(start).addr(), purpose)).or_insert_with(|| {
             let range = start..file.size_bytes().min(start + SEGMENT_BYTES);
@@ -145,7 +146,8 @@ impl Segments {
     }
 
     fn register(&self, segment: &Segment, purpose: Purpose) -> io::Result<Region> {
-        let (shared, bytes) = (&*self.device.shared, segment.range.end - segment.range.start);
+        let shared = &*self.device.shared;
+        let bytes = segment.range.end - segment.range.start;
         let locked_bytes = LOCKED_BYTES.fetch_add(bytes, Relaxed) + bytes;
         // The pools and the queue pairs come first.
         let registered = if may_lock(locked_bytes + shared.planned_lock_bytes.load(Relaxed)) {

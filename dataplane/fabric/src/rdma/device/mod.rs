@@ -98,7 +98,8 @@ impl Device {
     pub fn open(plugin: &Plugin, port: &DevicePort, options: PortOptions) -> Result<Self, RdmaError> {
         let open_error = |error| RdmaError::opening(port, plugin.provider(), options.partition, error);
         let c_string = |text: &str| CString::new(text).map_err(|_| open_error(-libc::EINVAL));
-        let (provider, name) = (c_string(plugin.provider())?, c_string(&port.device)?);
+        let provider = c_string(plugin.provider())?;
+        let name = c_string(&port.device)?;
         let PortOptions { relaxed_ordering, traffic_class, service_level, partition } = options;
         let request = DeviceRequest {
             provider: provider.as_ptr(),
@@ -152,7 +153,8 @@ impl Device {
     fn supports_reliable_connections(&self) -> bool {
         let Shared { table, handle, .. } = &*self.shared;
         let request = PairRequest { sends: 1, receives: 1, inline_bytes: 0 };
-        let (mut connection_info, mut error) = (ConnectionInfo::default(), 0);
+        let mut connection_info = ConnectionInfo::default();
+        let mut error = 0;
         // SAFETY: the device is open and all pointers are valid. This block destroys everything that it
         // creates.
         unsafe {

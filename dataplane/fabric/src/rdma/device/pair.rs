@@ -61,10 +61,13 @@ impl Device {
     pub fn create_queue_pair(&self, queue: &Arc<Queue>, sequence: u32) -> Result<PreparedPair, RdmaError> {
         let shared: &Shared = &self.shared;
         let device_error = |stage| move |error: c_int| RdmaError::device(&shared.port, stage, error);
-        let (table, device) = (shared.table, shared.handle.as_ptr());
+        let table = shared.table;
+        let device = shared.handle.as_ptr();
         let mut memory = vec![[0; MESSAGE_BYTES]; RECEIVES_PER_PATH].into_boxed_slice();
-        let (mut keys, mut error) = (Keys::default(), 0);
-        let (start, bytes) = (memory.as_mut_ptr().cast(), size_of_val(&*memory));
+        let mut keys = Keys::default();
+        let mut error = 0;
+        let start = memory.as_mut_ptr().cast();
+        let bytes = size_of_val(&*memory);
         // SAFETY: `memory` lives until the region is deregistered.
         let region =
             unsafe { (table.register)(device, start, bytes, REGION_LOCAL_WRITE, &mut keys, &mut error) };
@@ -161,7 +164,8 @@ impl PreparedPair {
             let mut receives = [empty_request; BATCH];
             for (receive, index) in receives.iter_mut().zip(indices) {
                 let address = self.receive_buffers[*index].as_mut_ptr().cast();
-                let (id, len) = (RECEIVE_FLAG | *index as u64, MESSAGE_BYTES as u32);
+                let id = RECEIVE_FLAG | *index as u64;
+                let len = MESSAGE_BYTES as u32;
                 *receive = ReceiveRequest { id, address, len, lkey: self.keys.lkey };
             }
             // SAFETY: the buffers live until the queue pair is destroyed.
@@ -211,7 +215,8 @@ impl PreparedPair {
                 error = (table.drop_pair)(self.handle.as_ptr());
             }
             if refused(error) {
-                let (device, error) = (self.device().port(), std::io::Error::from_raw_os_error(-error));
+                let device = self.device().port();
+                let error = std::io::Error::from_raw_os_error(-error);
                 tracing::error!(%device, %error, "a queue pair cannot be destroyed: leaking its memory");
                 return false;
             }

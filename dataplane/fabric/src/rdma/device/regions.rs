@@ -144,7 +144,9 @@ impl Device {
             });
             new_regions.extend(group.map_err(|error| self.registration_error(len, error))?);
         }
-        let (bytes, regions, took) = (len as u64, new_regions.len(), started.elapsed());
+        let bytes = len as u64;
+        let regions = new_regions.len();
+        let took = started.elapsed();
         let registered =
             Registered { bytes, regions, duration: took, on_demand: extra_flags & REGION_ON_DEMAND != 0 };
         let mut regions = self.shared.regions.lock();
@@ -223,7 +225,8 @@ pub(super) fn register(
     flags: u32,
 ) -> Result<Region, c_int> {
     let flags = flags | if shared.relaxed_ordering { REGION_RELAXED_ORDERING } else { 0 };
-    let (mut keys, mut error) = (Keys::default(), 0);
+    let mut keys = Keys::default();
+    let mut error = 0;
     let device = shared.handle.as_ptr();
     // SAFETY: the region holds the owner, which keeps the memory mapped.
     let handle =
@@ -264,7 +267,8 @@ mod tests {
     #[test]
     fn a_pool_is_registered_in_parallel_disjoint_slices() {
         let fake = Fake::new("slices");
-        let (device, pool) = (fake.device(), pool(5 * GIB + (3 << 20)));
+        let device = fake.device();
+        let pool = pool(5 * GIB + (3 << 20));
         let registered = device.register(&pool, Purpose::ReadTarget).unwrap();
         let (start, len) = pool.pin_for_registration();
         assert_eq!((registered.bytes, registered.regions), (len as u64, 6));
@@ -290,7 +294,8 @@ mod tests {
     fn a_failed_registration_is_rolled_back() {
         for nth in [0, 1, 4, 5] {
             let fake = Fake::new(&format!("error-{nth}"));
-            let (device, pool) = (fake.device(), pool(6 * GIB));
+            let device = fake.device();
+            let pool = pool(6 * GIB);
             fake.fail_registration_after(nth, libc::EIO);
             let error = device.register(&pool, Purpose::ReadTarget).unwrap_err();
             assert!(error.to_string().contains("registering memory"), "{error}");
@@ -322,7 +327,8 @@ mod tests {
     #[test]
     fn a_memlock_error_states_the_total_of_all_devices() {
         let fake = Fake::new("limit");
-        let (device, pool) = (fake.device(), pool(GIB));
+        let device = fake.device();
+        let pool = pool(GIB);
         // Exceeds any finite limit.
         let planned_bytes = 1 << 60;
         device.set_planned_lock_bytes(planned_bytes);

@@ -79,7 +79,8 @@ fn read_port(root: &Path, port: &DevicePort, entries: &mut Vec<Address>) {
             _ => AddressKind::InfiniBand,
         };
         let interface = read("gid_attrs/ndevs").map(|name| name.trim().to_owned());
-        let (ip, gid) = (gid.to_canonical(), gid.octets());
+        let ip = gid.to_canonical();
+        let gid = gid.octets();
         entries.push(Address { port: port.clone(), gid_index, gid, ip, kind, interface });
     }
 }
@@ -291,8 +292,8 @@ mod tests {
 
     #[test]
     fn selects_a_reachable_address_pair() {
-        let (far, local) =
-            (address(AddressKind::RoceV2, "10.1.2.3"), address(AddressKind::RoceV2, "127.0.0.1"));
+        let far = address(AddressKind::RoceV2, "10.1.2.3");
+        let local = address(AddressKind::RoceV2, "127.0.0.1");
         let both = [far, local.clone()];
         let remote = [gid("fe80::1"), gid("127.0.0.9")];
         assert_eq!(

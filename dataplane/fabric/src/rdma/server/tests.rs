@@ -144,7 +144,8 @@ impl Fixture {
     }
 
     fn request(&mut self, read: u32) -> Result<(), ProtocolError> {
-        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
+        let blob = BlobId::from_bytes([1; 32]);
+        let read_kind = ReadKind::Blob;
         let request = ReadRequest { slot: 0, read, blob, read_kind, offset_bytes: 0, len: 4096 };
         self.with_server(|server, now, context| server.handle_request(now, &request, context))
     }

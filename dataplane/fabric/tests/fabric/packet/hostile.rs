@@ -44,7 +44,8 @@ fn unauthenticated_datagrams_have_no_effect() {
         for i in 0..24 {
             pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
         }
-        let (to_a, to_b) = (pair.a.local(), pair.b.local());
+        let to_a = pair.a.local();
+        let to_b = pair.b.local();
         let mut sent = 0u64;
         pair.drive(|pair| {
             for _ in 0..8 {
@@ -67,7 +68,8 @@ fn unauthenticated_datagrams_have_no_effect() {
             outsider.recv(&mut [0; 100]).is_err(),
             "{protection:?}: an unauthenticated sender got a response"
         );
-        let (a, b) = (pair.a.endpoint_counters(), pair.b.endpoint_counters());
+        let a = pair.a.endpoint_counters();
+        let b = pair.b.endpoint_counters();
         assert!(a.rejected > 0 && a.unknown > 0 && b.rejected > 0 && b.unknown > 0, "{a:?} {b:?}");
         assert_eq!((a.fabric.protocol_errors + b.fabric.protocol_errors, a.moves + b.moves), (0, 0));
         assert_eq!((pair.a.paths(), pair.b.paths()), (1, 1));
@@ -91,7 +93,8 @@ fn no_content_is_sent_to_an_unproven_address() {
         let mut pair = Pair::new(protection);
         let blob = pair.b_source.add(&noise(33, MIB), &[]);
         let (mut member, keys) = crate::pair::keys(1, 7, protection);
-        let (peer, remote) = (crate::support::A, victim.local_addr().unwrap());
+        let peer = crate::support::A;
+        let remote = victim.local_addr().unwrap();
         let path = NewPath { id: 1, peer, remote, keys, datagram_max_bytes: 1472 };
         pair.b.add_path(path).unwrap();
         let mut frame = [0; 1472];
@@ -112,7 +115,8 @@ fn no_content_is_sent_to_an_unproven_address() {
         });
         let other_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         other_socket.send_to(&frame[..len.unwrap()], pair.b.local()).unwrap();
-        let (mut served_at, mut received) = (None, 0);
+        let mut served_at = None;
+        let mut received = 0;
         pair.drive(|pair| {
             let served = pair.b.endpoint_counters().fabric.reads_served == 1;
             served_at = served_at.or(served.then(Instant::now));
@@ -146,7 +150,8 @@ fn replayed_datagrams_have_no_effect() {
         for i in 0..4 {
             pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
         }
-        let (to_a, to_b) = (pair.a.local(), pair.b.local());
+        let to_a = pair.a.local();
+        let to_b = pair.b.local();
         let other_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         other_socket.set_nonblocking(true).unwrap();
         let mut count = 0usize;
@@ -173,7 +178,8 @@ fn replayed_datagrams_have_no_effect() {
             let (bytes, result) = ended(&pair.a_done, i).unwrap();
             assert!(result == Ok(MIB as u32) && bytes == &content[i as usize * MIB..][..MIB]);
         }
-        let (a, b) = (pair.a.endpoint_counters(), pair.b.endpoint_counters());
+        let a = pair.a.endpoint_counters();
+        let b = pair.b.endpoint_counters();
         assert!(a.replayed > 0 && b.replayed > 0 && a.rejected > 0, "{a:?} {b:?}");
         assert_eq!((a.moves, b.moves, a.fabric.protocol_errors, b.fabric.protocol_errors), (0, 0, 0, 0));
         assert!(other_socket.recv(&mut [0; 2048]).is_err(), "{protection:?}: a copy was answered");
@@ -191,7 +197,8 @@ fn requests_of_a_silent_peer_expire() {
     }
     pair.drive(|pair| pair.b_source.leases() > 0);
     // Stop polling `a`, and advance the clock of `b`.
-    let (start, mut later) = (Instant::now(), Instant::now());
+    let start = Instant::now();
+    let mut later = Instant::now();
     while pair.b_source.leases() > 0 && start.elapsed() < Duration::from_secs(60) {
         later += Duration::from_millis(250);
         pair.b.poll(later, &mut pair.b_done);

@@ -32,8 +32,10 @@ fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
         let faults = Faults { loss, ..Faults::default() };
         let port = |end, seed| FaultyPort::new(open(end, ipv6, true), seed, faults, Faults::default());
         let mut pair = Pair::over(port(&link.a, 1), port(&link.b, 2), protection, options());
-        let (from_b, from_a) = (noise(1, 12 * MIB + 12345), noise(2, 3 * MIB + 1));
-        let (blob_b, blob_a) = (pair.b_source.add(&from_b, &[]), pair.a_source.add(&from_a, &[]));
+        let from_b = noise(1, 12 * MIB + 12345);
+        let from_a = noise(2, 3 * MIB + 1);
+        let blob_b = pair.b_source.add(&from_b, &[]);
+        let blob_a = pair.a_source.add(&from_a, &[]);
         pair.connect(7);
         for i in 0..13 {
             pair.a.post_read(7, pair.read(i, blob_b, i * MIB as u64, MIB as u32)).unwrap();

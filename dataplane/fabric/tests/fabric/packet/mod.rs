@@ -23,7 +23,8 @@ use crate::support::{B, MIB, Source, closed, ended, noise};
 fn both_sides_read_many_pieces_in_any_order() {
     for protection in PROTECTIONS {
         let mut pair = Pair::new(protection);
-        let (from_b, from_a) = (noise(1, 20 * MIB + 12345), noise(2, 5 * MIB + 1));
+        let from_b = noise(1, 20 * MIB + 12345);
+        let from_a = noise(2, 5 * MIB + 1);
         let blob_b = pair.b_source.add(&from_b, &[]);
         let blob_a = pair.a_source.add(&from_a, &[]);
         pair.connect(7);
@@ -48,7 +49,8 @@ fn both_sides_read_many_pieces_in_any_order() {
         }
         // The ENDs reach the senders, which release their leases.
         pair.drive(|pair| pair.a_source.leases() + pair.b_source.leases() == 0);
-        let (a, b) = (pair.a.counters(), pair.b.counters());
+        let a = pair.a.counters();
+        let b = pair.b.counters();
         assert_eq!((a.reads_posted, a.reads_done, a.reads_failed, a.reads_served), (21, 21, 0, 6));
         assert_eq!((b.reads_posted, b.reads_done, b.reads_failed, b.reads_served), (6, 6, 0, 21));
         assert_eq!((a.payload_bytes_in, b.payload_bytes_in), (from_b.len() as u64, from_a.len() as u64));
@@ -284,7 +286,8 @@ fn a_worker_may_sleep_on_the_descriptor() {
             pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
         }
         let Pair { a, b, mut a_done, mut b_done, .. } = pair;
-        let (mut a, mut b) = (a, b);
+        let mut a = a;
+        let mut b = b;
         let stop = std::sync::atomic::AtomicBool::new(false);
         let run = |fabric: &mut PacketFabric<Udp>,
                    done: &mut Vec<Completion>,
@@ -428,7 +431,8 @@ fn a_path_with_wrong_keys_is_never_proven() {
         let blob = pair.b_source.add(&noise(14, MIB), &[]);
         let (a_keys, _) = keys(1, 7, protection);
         let (_, b_keys) = keys(1, 8, protection);
-        let (to_a, to_b) = (pair.a.local(), pair.b.local());
+        let to_a = pair.a.local();
+        let to_b = pair.b.local();
         let new = |peer, remote, keys| NewPath { id: 1, peer, remote, keys, datagram_max_bytes: 65_487 };
         pair.a.add_path(new(B, to_b, a_keys)).unwrap();
         pair.b.add_path(new(crate::support::A, to_a, b_keys)).unwrap();

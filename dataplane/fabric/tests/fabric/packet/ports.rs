@@ -177,8 +177,10 @@ fn a_network_that_loses_repeats_reorders_and_damages_delivers_the_right_bytes() 
         for protection in PROTECTIONS {
             let port = |seed| FaultyPort::new(udp("127.0.0.1:0"), seed, faults, Faults::default());
             let mut pair = Pair::over(port(seed), port(seed + 100), protection, options());
-            let (from_b, from_a) = (noise(22, 12 * MIB), noise(23, 3 * MIB));
-            let (blob_b, blob_a) = (pair.b_source.add(&from_b, &[]), pair.a_source.add(&from_a, &[]));
+            let from_b = noise(22, 12 * MIB);
+            let from_a = noise(23, 3 * MIB);
+            let blob_b = pair.b_source.add(&from_b, &[]);
+            let blob_a = pair.a_source.add(&from_a, &[]);
             pair.connect(1);
             for i in 0..12 {
                 pair.a.post_read(1, pair.read(i, blob_b, i * MIB as u64, MIB as u32)).unwrap();

@@ -5,7 +5,8 @@ use velo_simulation::transfer::{LOSSES, NETWORK_PROFILES};
 #[test]
 fn loss_costs_little_goodput() {
     for setting in NETWORK_PROFILES {
-        let (name, rate) = (setting.name, setting.rate_bytes_per_s);
+        let name = setting.name;
+        let rate = setting.rate_bytes_per_s;
         let mut clean = 0.0;
         for loss in LOSSES {
             let outcome = setting.transfer(7, loss).run();

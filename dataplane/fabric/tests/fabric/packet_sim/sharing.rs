@@ -47,7 +47,8 @@ fn two_flows_share_a_link_equally() {
 fn a_flow_of_tcp_is_not_starved() {
     let rate = 12_500_000;
     let (ours, theirs) = compete_with_tcp(5, rate, Duration::from_millis(20));
-    let (of_link, of_theirs) = (ours / rate as f64, theirs.rate / rate as f64);
+    let of_link = ours / rate as f64;
+    let of_theirs = theirs.rate / rate as f64;
     println!("ours {of_link:.3} of the link, TCP's {of_theirs:.3} ({} losses)", theirs.losses);
     assert!(of_theirs >= 0.25, "TCP has {of_theirs:.3} of the link");
     assert!(of_link >= 0.02, "we are starved: {of_link:.3}");

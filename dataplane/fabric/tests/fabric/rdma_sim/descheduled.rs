@@ -19,7 +19,8 @@ const MS: u64 = 1_000_000;
 fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time() {
     let network = Network::new(1, MS);
     let device = || network.device(LeaseMode::Windows, Faults::default());
-    let (ours, mut server) = (device(), device());
+    let ours = device();
+    let mut server = device();
     let (qp, to_us) = network.connect(&ours, &server);
     let pool = Pool::new(4 << 20).expect("memory");
     let source = TestSource {
@@ -35,14 +36,18 @@ fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time(
     let path = NewPath { id: 1, peer: NodeId::from_bytes([2; 32]), qp, is_initiator: true };
     fabric.add_path(fabric.verbs().clock(), path).expect("the first");
     let buffer = pool.take().expect("a buffer");
-    let (blob, read_kind) = (BlobId::from_bytes([7; 32]), ReadKind::Blob);
+    let blob = BlobId::from_bytes([7; 32]);
+    let read_kind = ReadKind::Blob;
     assert!(
         fabric.post_read(1, Read { tag: 9, blob, read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok()
     );
     for message in [Message::Hello, Message::Welcome] {
         assert!(server.send(to_us, message.encode().as_ref()));
     }
-    let (memory, mut done, mut at, mut requested) = (pool.take().expect("a buffer"), Vec::new(), 0, None);
+    let memory = pool.take().expect("a buffer");
+    let mut done = Vec::new();
+    let mut at = 0;
+    let mut requested = None;
     while requested.is_none() {
         assert!(at < 100 * MS, "it asks for nothing");
         at += 2 * MS;

@@ -25,7 +25,8 @@ fn every_read_ends_once_with_the_right_bytes_or_an_error() {
     let seeds = from_env("VELO_SEEDS").unwrap_or(if full { 10_000 } else { 1_000 });
     let next = AtomicU64::new(0);
     let run_seeds = || {
-        let (mut faults, mut sums) = (Vec::new(), [0u64; 6]);
+        let mut faults = Vec::new();
+        let mut sums = [0u64; 6];
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds {

@@ -154,7 +154,8 @@ impl Node {
             let Some(mut buffer) = self.pool.take() else { break };
             buffer.as_mut()[..PIECE as usize].fill(0xee);
             self.next_tag += 1;
-            let (tag, len) = (self.next_tag, len_of(piece));
+            let tag = self.next_tag;
+            let len = len_of(piece);
             let offset_bytes = piece * u64::from(PIECE);
             let read = Read { tag, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes, len, buffer };
             if self.fabric.post_read(path, read).is_err() {

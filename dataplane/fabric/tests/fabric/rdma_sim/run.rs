@@ -53,7 +53,8 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
         pools.extend([served, node.pool.clone()]);
         node
     });
-    let (concurrent_paths, max) = (1 + random.below(3), 1 + random.below(20));
+    let concurrent_paths = 1 + random.below(3);
+    let max = 1 + random.below(20);
     let max_delay_ns = random.pick(&[0, trip_ns * 20, 50 * MS]);
     let mut world = World { random, network, shared, nodes, at: 0, max_delay_ns, opened: 0 };
     let wanted = world.nodes.each_ref().map(|node| node.wanted.len() as u64);

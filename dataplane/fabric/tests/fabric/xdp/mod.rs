@@ -119,7 +119,8 @@ fn every_length_arrives(a: &mut impl Port, b: &mut impl Port, lengths: Vec<usize
 fn frames_of_every_length_and_family_go_through() {
     for (mtu, ipv6) in [(1500, false), (1500, true), (3506, false), (9000, true), (65_535, false)] {
         let Some(link) = link_or_skip(mtu, "xdp") else { return };
-        let (to_a, to_b) = (address(&link.a, ipv6), address(&link.b, ipv6));
+        let to_a = address(&link.a, ipv6);
+        let to_b = address(&link.b, ipv6);
         let Some(mut a) = open_or_skip(&link.a, to_a, "xdp") else { return };
         let mut b = open(&link.b, to_b).unwrap();
         let longest = a.caps().datagram_max_bytes;
@@ -147,7 +148,8 @@ fn frames_of_every_length_and_family_go_through() {
 fn xdp_interoperates_with_a_kernel_socket() {
     for ipv6 in [false, true] {
         let Some(link) = link_or_skip(1500, "xdp beside a kernel socket") else { return };
-        let (to_a, to_b) = (address(&link.a, ipv6), address(&link.b, ipv6));
+        let to_a = address(&link.a, ipv6);
+        let to_b = address(&link.b, ipv6);
         let Some(mut a) = open_or_skip(&link.a, to_a, "xdp beside a kernel socket") else { return };
         let socket = link.b.run(|| UdpSocket::bind(to_b).unwrap());
         socket.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
@@ -209,7 +211,8 @@ fn tcp_passes(link: &velo_simulation::namespaces::Link) {
 #[test]
 fn the_kernel_keeps_its_network() {
     let Some(link) = link_or_skip(1500, "the kernel's network beside xdp") else { return };
-    let (to_a, to_b) = (address(&link.a, false), address(&link.b, false));
+    let to_a = address(&link.a, false);
+    let to_b = address(&link.b, false);
     let addresses = link.a.run(|| Xdp::addresses(DEVICE).unwrap());
     assert_eq!(addresses, [IpAddr::from(link.a.v4), IpAddr::from(link.a.v6)]);
     let Some(mut a) = open_or_skip(&link.a, to_a, "the kernel's network beside xdp") else { return };
@@ -241,7 +244,8 @@ fn frames_stay_intact_and_ordered_under_a_flood() {
     wait_until_connected(&mut a, &mut b);
     let to = b.local();
     let stop = std::sync::atomic::AtomicBool::new(false);
-    let (mut received, mut newest) = (0u64, 0u64);
+    let mut received = 0u64;
+    let mut newest = 0u64;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut next = 0u64;
@@ -354,7 +358,8 @@ fn open_errors_name_their_cause() {
 fn child() {
     let Ok(orders) = std::env::var(CHILD) else { return };
     let (local, to) = orders.split_once(' ').unwrap();
-    let (local, to): (SocketAddr, SocketAddr) = (local.parse().unwrap(), to.parse().unwrap());
+    let local: SocketAddr = local.parse().unwrap();
+    let to: SocketAddr = to.parse().unwrap();
     let frames = match Xdp::open(&XdpOptions::new(DEVICE, local)) {
         Ok(frames) => frames,
         Err(error) => {
@@ -388,7 +393,8 @@ fn start_child(end: &End, local: SocketAddr, to: SocketAddr, before: &[&str]) ->
 fn a_worker_that_is_killed_leaves_nothing_behind() {
     let subject = "killing an xdp worker";
     let Some(link) = link_or_skip(1500, subject) else { return };
-    let (to_a, to_b) = (address(&link.a, false), address(&link.b, false));
+    let to_a = address(&link.a, false);
+    let to_b = address(&link.b, false);
     let Some(mut b) = open_or_skip(&link.b, to_b, subject) else { return };
     for _ in 0..3 {
         // `ip netns exec` becomes the child, so that it is the worker itself that is killed.

@@ -25,12 +25,11 @@ fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
         let Some(a) = open_or_skip(&link.a, address(&link.a, ipv6), subject) else { return };
         let b = open(&link.b, address(&link.b, ipv6)).unwrap();
         let faults = Faults { loss, ..Faults::default() };
-        let (a, b) = (
-            FaultyPort::new(a, 1, faults, Faults::default()),
-            FaultyPort::new(b, 2, faults, Faults::default()),
-        );
+        let a = FaultyPort::new(a, 1, faults, Faults::default());
+        let b = FaultyPort::new(b, 2, faults, Faults::default());
         let mut pair = Pair::over(a, b, protection, options());
-        let (from_b, from_a) = (noise(1, 12 * MIB + 12345), noise(2, 3 * MIB + 1));
+        let from_b = noise(1, 12 * MIB + 12345);
+        let from_a = noise(2, 3 * MIB + 1);
         let blob_b = pair.b_source.add(&from_b, &[]);
         let blob_a = pair.a_source.add(&from_a, &[]);
         pair.connect(7);

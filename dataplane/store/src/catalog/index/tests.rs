@@ -7,7 +7,8 @@ fn entry(number: u8, kind: FileKind) -> IndexEntry {
 
 #[test]
 fn the_number_of_packs_follows_every_change() -> Result<(), StoreError> {
-    let (pack, loose) = (|number| entry(number, FileKind::Pack), |number| entry(number, FileKind::Loose));
+    let pack = |number| entry(number, FileKind::Pack);
+    let loose = |number| entry(number, FileKind::Loose);
     let dir = tempfile::tempdir().expect("free space");
     let index = Index::open(dir.path())?;
     index.add(&[pack(1), pack(1), pack(2), pack(3), loose(4), loose(5)], &[])?;

@@ -256,7 +256,8 @@ fn failures(calls: &BTreeMap<String, RangeInclusive<u32>>) -> Vec<(&'static str,
     for (call, errors) in CALLS {
         let Some(calls) = calls.get(*call) else { continue };
         let many = calls.clone().count() > MANY_CALLS;
-        let (mut at, mut step) = (*calls.start(), 0);
+        let mut at = *calls.start();
+        let mut step = 0;
         while at <= *calls.end() {
             if full() && !many {
                 failures.extend(errors.iter().map(|error| (*call, *error, at)));
@@ -330,7 +331,8 @@ fn fail_each_call(variables: &[(&str, &str)]) {
 
 #[test]
 fn a_recorded_chain_is_protected_after_any_failed_database_flush() {
-    let (fixture, mut failed_pins) = (Fixture::new(), 0);
+    let fixture = Fixture::new();
+    let mut failed_pins = 0;
     for at in 1.. {
         let inject = format!("inject=fdatasync:error=EIO:when={at}");
         let tracer = ["strace", "-f", "-qq", "--seccomp-bpf", "-e", "trace=fdatasync", "-e", &inject];
@@ -364,7 +366,8 @@ fn build_writes(fixture: &Fixture) -> Option<String> {
 fn each_write(fixture: &Fixture, kind: &str, variables: &[(&str, &str)], next: impl Fn(u32) -> u32) -> u32 {
     let Some(library) = build_writes(fixture) else { return 0 };
     let hit = fixture.path("hit");
-    let (mut at, mut tried) = (1, 0);
+    let mut at = 1;
+    let mut tried = 0;
     loop {
         let number = at.to_string();
         let of_this =

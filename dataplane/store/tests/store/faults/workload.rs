@@ -193,9 +193,11 @@ pub fn run(dir: &Path) {
     let received = noise((1 << 20) + 5, 53);
     let (half, half_id, half_outboard) = half();
     let passing: Vec<Vec<u8>> = (60..66).map(|seed| noise(1 << 20, seed)).collect();
-    let (received_id, received_outboard) = (BlobId::of(&received), outboard_of(&received));
+    let received_id = BlobId::of(&received);
+    let received_outboard = outboard_of(&received);
     let damaged = BlobId::of(&damaged());
-    let (linkable, external_file) = (linkable(dir), external_file(dir));
+    let linkable = linkable(dir);
+    let external_file = external_file(dir);
     advance_call_counts();
     let _ = File::open(BEGIN);
 

@@ -33,7 +33,8 @@ fn wait_until(condition: impl Fn() -> bool) {
 
 #[test]
 fn verification_is_remembered_across_restarts() {
-    let (dir, content) = (tempdir(), noise(2 << 20, 1));
+    let dir = tempdir();
+    let content = noise(2 << 20, 1);
     let mut store = open(&dir);
     let id = put_blob(&store, &content);
     for hashed_bytes in [0, 2 << 20, 0] {
@@ -81,7 +82,8 @@ fn a_damaged_or_missing_file_is_absent_for_readers_and_reported() {
 
 #[test]
 fn a_large_changed_file_is_verified_range_by_range() {
-    let (dir, content) = (tempdir(), noise(20 << 20, 1));
+    let dir = tempdir();
+    let content = noise(20 << 20, 1);
     let store = open(&dir);
     let id = put_blob(&store, &content);
     edit(&stored_path(&dir, &id), 19 << 20);
@@ -113,8 +115,12 @@ fn timestamps_on_tmpfs_prove_nothing() {
 
 #[test]
 fn a_destination_that_is_edited_while_it_arrives_is_refused() {
-    let (dir, user_dir, content) = (tempdir(), tempdir(), noise(2 << 20, 1));
-    let (store, id, outboard) = (open(&dir), BlobId::of(&content), outboard_of(&content));
+    let dir = tempdir();
+    let user_dir = tempdir();
+    let content = noise(2 << 20, 1);
+    let store = open(&dir);
+    let id = BlobId::of(&content);
+    let outboard = outboard_of(&content);
     for is_edited in [false, true] {
         let path = user_dir.path().join(is_edited.to_string());
         let sink = File::create_new(&path).expect("a file");
@@ -139,7 +145,8 @@ fn each_location_serves_after_the_others_are_lost() {
     edit(&paths[0], 5);
     fs::remove_file(&paths[1]).expect("removed");
     for _ in 0..2 {
-        let (store, copy) = (open(&dir), user_dir.path().join("copy"));
+        let store = open(&dir);
+        let copy = user_dir.path().join("copy");
         store.copy_to(&id, &File::create(&copy).expect("a file"), &|_| true).expect("one is left");
         assert!(fs::read(copy).expect("a file") == content);
         let found: Vec<_> = store.locations(&id).into_iter().map(|one| (one.path, one.available)).collect();
@@ -158,7 +165,8 @@ fn an_absent_file_is_announced_when_it_returns() {
     fs::rename(&path, user_dir.path().join("away")).expect("renamed");
     assert!(!open(&dir).has(&id).expect("index"));
 
-    let (store, (sender, announced)) = (open(&dir), mpsc::channel());
+    let store = open(&dir);
+    let (sender, announced) = mpsc::channel();
     let _maintenance =
         store.start_maintenance(None, move |id, bytes| _ = sender.send((id, bytes))).expect("threads");
     wait_until(|| store.incomplete_pins() == [blob_root(id)]);
@@ -174,7 +182,8 @@ fn the_copy_for_a_reader_is_cache_unless_it_is_needed() {
         let Some((dir, user_dir)) = store_and_user_dirs() else { return };
         let open =
             || Store::open(StoreOptions { capacity_bytes: Some(5 << 20), ..options(&dir) }).expect("opens").0;
-        let (store, content) = (open(), noise(3 << 20, 1));
+        let store = open();
+        let content = noise(3 << 20, 1);
         let path = write(&user_dir, "model", &content);
         let id = put_in_place(&store, &path);
         drop(store.open_blob(&id, true).expect("free space"));
@@ -250,7 +259,8 @@ fn damage_found_during_recovery_marks_the_pin_as_incomplete() {
 #[test]
 fn peers_are_not_offered_a_truncated_file_or_a_damaged_spare_copy() {
     let Some((dir, user_dir)) = store_and_user_dirs() else { return };
-    let (store, content) = (open(&dir), noise(2 << 20, 1));
+    let store = open(&dir);
+    let content = noise(2 << 20, 1);
     let spare = put_in_place(&store, &write(&user_dir, "model", &content));
     drop(store.open_blob(&spare, true).expect("free space"));
     let truncated = put_blob(&store, &noise(2 << 20, 2));

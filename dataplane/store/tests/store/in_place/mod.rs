@@ -18,7 +18,8 @@ use crate::fixtures::*;
 
 /// Returns directories for a store and for a user's files, or `None` without reliable timestamps.
 fn store_and_user_dirs() -> Option<(TempDir, TempDir)> {
-    let (dir, user_dir) = (tempdir(), tempdir());
+    let dir = tempdir();
+    let user_dir = tempdir();
     let can_tell = velo_files::stamp::has_precise_timestamps(File::open(user_dir.path()).expect("a folder"));
     if !can_tell {
         velo_skip::skip(
@@ -150,7 +151,8 @@ fn a_file_stays_in_use_after_chmod() {
 fn a_pin_and_a_local_reader_get_copies_of_their_own() {
     let Some((dir, user_dir)) = store_and_user_dirs() else { return };
     let store = open(&dir);
-    let (read_here, pinned) = (noise(3 << 20, 1), noise(4 << 20, 2));
+    let read_here = noise(3 << 20, 1);
+    let pinned = noise(4 << 20, 2);
     let first = put_in_place(&store, &write(&user_dir, "read", &read_here));
     let second = put_in_place(&store, &write(&user_dir, "pinned", &pinned));
     assert_eq!(stored_bytes(&store), 0);
@@ -240,7 +242,8 @@ fn a_received_file_is_kept_at_its_registered_path() {
     assert!(store.serve(&id, BlobPart::Blob, 0..10).is_err());
     fs::remove_file(part).expect("removed");
 
-    let (part, path) = (receive("part"), user_dir.path().join("model"));
+    let part = receive("part");
+    let path = user_dir.path().join("model");
     fs::set_permissions(&part, fs::Permissions::from_mode(0o640)).expect("a mode");
     fs::rename(part, &path).expect("renamed");
     assert_eq!(store.find_in_place(&[offer(&path)]), []);

@@ -79,7 +79,8 @@ fn simultaneous_copies_take_turns_in_a_small_store() {
 fn a_spare_copy_becomes_permanent_when_it_is_saved_or_a_chain_needs_it() {
     for is_chain_base in [false, true] {
         let Some((dir, user_dir)) = store_and_user_dirs() else { return };
-        let (store, content) = (open_small(&dir), noise(2 << 20, 1));
+        let store = open_small(&dir);
+        let content = noise(2 << 20, 1);
         let path = write(&user_dir, "image", &content);
         let id = put_in_place(&store, &path);
         drop(store.open_blob(&id, true).expect("free space"));
@@ -103,7 +104,8 @@ fn a_spare_copy_becomes_permanent_when_it_is_saved_or_a_chain_needs_it() {
 #[test]
 fn a_base_that_has_a_chain_of_its_own_is_copied_too() {
     let Some((dir, user_dir)) = store_and_user_dirs() else { return };
-    let (store, content) = (open_small(&dir), noise(2 << 20, 1));
+    let store = open_small(&dir);
+    let content = noise(2 << 20, 1);
     let path = write(&user_dir, "image", &content);
     let id = put_in_place(&store, &path);
     let [base, first, second] = [b"base!", b"first", b"other"].map(|bytes| cache_blob(&store, bytes));
@@ -118,11 +120,13 @@ fn a_base_that_has_a_chain_of_its_own_is_copied_too() {
 
 #[test]
 fn saving_the_base_or_the_image_repairs_a_broken_chain() {
-    let (base, image) = (noise(2 << 20, 1), noise(2 << 20, 2));
+    let base = noise(2 << 20, 1);
+    let image = noise(2 << 20, 2);
     for saved in [&base, &image] {
         let dir = tempdir();
         let store = open_small(&dir);
-        let (base, version) = (cache_blob(&store, &base), BlobId::of(&image));
+        let base = cache_blob(&store, &base);
+        let version = BlobId::of(&image);
         store
             .pin_chain(base, &[(cache_blob(&store, b"delta"), version)], Some(Owner::Pin))
             .expect("complete");
@@ -139,10 +143,12 @@ fn saving_the_base_or_the_image_repairs_a_broken_chain() {
 #[test]
 fn the_removal_of_a_tree_keeps_its_file_that_is_a_pinned_version() {
     let dir = tempdir();
-    let (store, image) = (open_small(&dir), noise(1 << 20, 3));
+    let store = open_small(&dir);
+    let image = noise(1 << 20, 3);
     let [base, delta] = [1, 2].map(|seed| cache_blob(&store, &noise(1 << 20, seed)));
     store.pin_chain(base, &[(delta, BlobId::of(&image))], Some(Owner::Pin)).expect("complete");
-    let (version, tree) = (cache_blob(&store, &image), put_tree(&store, &image));
+    let version = cache_blob(&store, &image);
+    let tree = put_tree(&store, &image);
     integrity::edit(&integrity::stored_path(&dir, &base), 5);
     assert_eq!(store.remove(tree).expect("stored").kept, 1);
     assert!(read(&store, &version) == image);
@@ -152,7 +158,8 @@ fn the_removal_of_a_tree_keeps_its_file_that_is_a_pinned_version() {
 fn eviction_keeps_a_built_image_only_if_its_chain_is_damaged() {
     for damaged_part in [None, Some(0), Some(1)] {
         let dir = tempdir();
-        let (store, image) = (open_small(&dir), noise(1 << 20, 3));
+        let store = open_small(&dir);
+        let image = noise(1 << 20, 3);
         let chain = [1, 2].map(|seed| cache_blob(&store, &noise(1 << 20, seed)));
         store.pin_chain(chain[0], &[(chain[1], BlobId::of(&image))], Some(Owner::Pin)).expect("complete");
         let version = cache_blob(&store, &image);
@@ -168,7 +175,8 @@ fn eviction_keeps_a_built_image_only_if_its_chain_is_damaged() {
 
 /// Puts a tree with one loose file.
 pub fn put_tree(store: &Store, content: &[u8]) -> ObjectId {
-    let (mut put, mut builder) = (store.begin_put().expect("open"), TreeBuilder::new());
+    let mut put = store.begin_put().expect("open");
+    let mut builder = TreeBuilder::new();
     let file = put.ingest_file(&file_of(content)).expect("free space");
     builder.content(b"file", velo_object::EntryKind::File, named(&file), 0).expect("a valid path");
     let tree = builder.finish(&[]).expect("a tree");
@@ -179,7 +187,8 @@ pub fn put_tree(store: &Store, content: &[u8]) -> ObjectId {
 
 #[test]
 fn a_pinned_tree_keeps_its_files_without_its_table() {
-    let (dir, content) = (tempdir(), noise(300_000, 1));
+    let dir = tempdir();
+    let content = noise(300_000, 1);
     let root = put_tree(&open_small(&dir), &content);
     fs::remove_file(integrity::stored_path(&dir, &root.blob)).expect("exists");
     let store = open_small(&dir);

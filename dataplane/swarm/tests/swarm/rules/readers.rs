@@ -40,7 +40,8 @@ fn the_window_shrinks_while_readers_are_active() {
     assert!(planner.add_source(0, node(1), SourceInfo { distance: 1 }));
     let id = want(&mut planner, "a", Known::Outboard(size), 0);
     planner.handle_have(0, &node(1), &id, all_of(size));
-    let (mut outstanding, mut now) = (std::collections::VecDeque::new(), 0);
+    let mut outstanding = std::collections::VecDeque::new();
+    let mut now = 0;
     // The source sends one piece per millisecond. Returns the queueing delay for a new request, and the time.
     let mut wait = |planner: &mut Planner, pieces: u64| {
         for _ in 0..pieces {

@@ -145,8 +145,8 @@ impl<'a> Download<'a> {
         if content.size_bytes <= PIECE_BYTES {
             return Ok(None);
         }
-        let (request, size_bytes) =
-            (routes::ReadOutboard::request(content.blob), Outboard::encoded_bytes(content.size_bytes));
+        let request = routes::ReadOutboard::request(content.blob);
+        let size_bytes = Outboard::encoded_bytes(content.size_bytes);
         // The requests for the pieces wait for the node and report its errors.
         let Ok(bytes) = self.client.range(request, 0..size_bytes) else { return Ok(None) };
         let outboard = Outboard::decode(content.blob, &bytes).ok();
@@ -210,7 +210,8 @@ impl<'a> Download<'a> {
         step: Step<'_>,
     ) -> anyhow::Result<Vec<ChainingValue>> {
         self.limits.interrupt.check()?;
-        let (mut values, mut retry) = (local.complete(run.clone(), buffer)?, self.retry());
+        let mut values = local.complete(run.clone(), buffer)?;
+        let mut retry = self.retry();
         step(
             run.clone()
                 .zip(&values)
@@ -243,7 +244,8 @@ impl<'a> Download<'a> {
         let range = pieces.range(first).start..pieces.range(first + values.len() as u64 - 1).end;
         let mut body = self.client.download(routes::ReadBlob::request(blob), range)?;
         for (index, value) in (first..).zip(values) {
-            let (range, mut hasher) = (pieces.range(index), PieceHasher::new(pieces, index));
+            let range = pieces.range(index);
+            let mut hasher = PieceHasher::new(pieces, index);
             for offset in range.clone().step_by(PART_BYTES) {
                 let part = &mut buffer[..PART_BYTES.min((range.end - offset) as usize)];
                 body.read_exact(part).map_err(|error| self.client.disconnected(error))?;

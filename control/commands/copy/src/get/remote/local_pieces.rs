@@ -65,9 +65,11 @@ impl<'a> LocalPieces<'a> {
         run: Range<u64>,
         buffer: &mut [u8],
     ) -> io::Result<Vec<Option<ChainingValue>>> {
-        let (zeros, mut misses) = (self.zeros(run.clone()), 0);
+        let zeros = self.zeros(run.clone());
+        let mut misses = 0;
         let complete = |index: u64| {
-            let (range, expected) = (self.pieces.range(index), self.expected(index));
+            let range = self.pieces.range(index);
+            let expected = self.expected(index);
             let bytes = &mut buffer[..(range.end - range.start) as usize];
             if self.may_have(&range) {
                 self.file.read_exact_at(bytes, range.start)?;
@@ -116,7 +118,8 @@ impl<'a> LocalPieces<'a> {
             self.expected(*index)
                 .is_some_and(|value| value == hole_chaining_value(*index, self.pieces.len(*index)))
         };
-        let (mut zeros, mut unchecked) = (Vec::new(), run.start);
+        let mut zeros = Vec::new();
+        let mut unchecked = run.start;
         while let Some(sample) = (unchecked..run.end)
             .step_by(ZERO_STRIDE as usize)
             .chain([run.end - 1])

@@ -117,7 +117,8 @@ impl<'a> Bases<'a> {
         path: &[u8],
         progress: &mut Progress,
     ) -> anyhow::Result<Rc<TensorIndex>> {
-        let (directory, extension) = (split(path).0, extension_of(path).unwrap_or(TensorFile::EXTENSIONS[0]));
+        let directory = split(path).0;
+        let extension = extension_of(path).unwrap_or(TensorFile::EXTENSIONS[0]);
         if let Some(index) = self.indexes.get(&(directory.to_vec(), extension)) {
             return Ok(Rc::clone(index));
         }

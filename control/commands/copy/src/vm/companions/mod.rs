@@ -58,7 +58,8 @@ pub fn create_deltas(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<DeltaReport> {
-    let (mut velod, mut report) = (node.velod()?, DeltaReport::default());
+    let mut velod = node.velod()?;
+    let mut report = DeltaReport::default();
     let mut files = large_files(&mut velod, id)?;
     let Some(mut bases) = Bases::list(node, base, limits, progress)? else {
         files.keys().for_each(|path| report.add(path_text(path).to_string(), Err(Skipped::BaseUnavailable)));
@@ -162,7 +163,8 @@ impl DeltaWriter<'_> {
 
     /// Stores, pins and publishes a delta.
     fn keep(&mut self, new: &Version, bases: &[BlobId], format: DeltaFormat, file: &File) -> Outcome {
-        let (delta, target) = (put_open_file(&mut self.velod, file)?, new.sized_blob());
+        let delta = put_open_file(&mut self.velod, file)?;
+        let target = new.sized_blob();
         let count = u8::try_from(bases.len()).expect("the format limits the number of bases");
         for (index, base) in (0..count).zip(bases) {
             let name = match format {

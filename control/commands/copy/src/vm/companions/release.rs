@@ -21,7 +21,8 @@ pub fn release_old_deltas(node: &Node, newest: &[BlobId]) {
 }
 
 fn try_release(node: &Node, newest: &[BlobId]) -> anyhow::Result<()> {
-    let (mut velod, control) = (node.velod()?, node.control()?);
+    let mut velod = node.velod()?;
+    let control = node.control()?;
     let mut links = list_deltas(&control)?;
     links.retain(Link::is_companion);
     if links.is_empty() {

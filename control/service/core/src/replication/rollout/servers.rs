@@ -22,7 +22,8 @@ impl Servers {
         for text in state.error.iter_mut().chain([&mut state.server]) {
             *text = text.chars().take(MAX_TEXT_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect();
         }
-        let (mut servers, key) = (self.0.lock(), (name, state.server.clone()));
+        let mut servers = self.0.lock();
+        let key = (name, state.server.clone());
         servers.retain(|other, (time, _)| *other != key && time.elapsed() < REPORT_LIFETIME);
         servers.len() < MAX_SERVERS && servers.insert(key, (Instant::now(), state)).is_none()
     }

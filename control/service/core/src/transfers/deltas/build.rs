@@ -266,7 +266,8 @@ fn write_stream(
     mut pipe: io::PipeWriter,
     on_progress: &dyn Fn(u64) -> bool,
 ) -> Result<(), BuildError> {
-    let (pieces, mut buffer) = (Pieces::new(version.sized_blob().size_bytes), Vec::new());
+    let pieces = Pieces::new(version.sized_blob().size_bytes);
+    let mut buffer = Vec::new();
     for index in (0..pieces.count()).take_while(|index| on_progress(pieces.len(*index))) {
         buffer.resize(pieces.len(index) as usize, 0);
         version.read(index, 0, &mut buffer)?;

@@ -46,7 +46,9 @@ mod tests {
 
     #[test]
     fn only_invalid_deltas_stay_excluded() {
-        let (mut failures, delta, now) = (Failures::default(), BlobId::of(b"delta"), Instant::now());
+        let mut failures = Failures::default();
+        let delta = BlobId::of(b"delta");
+        let now = Instant::now();
         for _ in 0..IMMEDIATE_ATTEMPTS {
             assert!(failures.allows(delta, now));
             failures.back_off(delta, now);

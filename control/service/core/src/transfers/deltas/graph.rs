@@ -27,7 +27,9 @@ impl Graph {
         links_to: impl Fn(BlobId) -> Vec<Link>,
     ) -> Result<Self, VelodError> {
         let mut seen: HashSet<BlobId> = targets.iter().copied().collect();
-        let (mut graph, mut versions, mut deltas) = (Self::default(), targets.to_vec(), Vec::new());
+        let mut graph = Self::default();
+        let mut versions = targets.to_vec();
+        let mut deltas = Vec::new();
         for _ in 0..=MAX_STEPS {
             deltas.extend(&versions);
             graph.costs.extend(local_costs(velod, &std::mem::take(&mut deltas)).await?);

@@ -325,7 +325,8 @@ impl DeltaJob {
             Ok(()) => self.report().await.err(),
             Err(error) => Some(error),
         };
-        let (fetch_error, mut runs) = (&fetch_error, Vec::new());
+        let fetch_error = &fetch_error;
+        let mut runs = Vec::new();
         for build in builds {
             runs.push(async move {
                 let result = self.build(build, fetch_error).await;
@@ -347,7 +348,8 @@ impl DeltaJob {
         let mut is_invalid = false;
         if error.is_bad_data() {
             // Damaged parts are fetched again. If all are intact, the deltas are invalid.
-            let (velod, blobs) = (&self.deltas.velod, build.recipe.blobs());
+            let velod = &self.deltas.velod;
+            let blobs = build.recipe.blobs();
             velod.verify(blobs.clone()).await?;
             is_invalid = local_costs(velod, &blobs).await?.len() == blobs.len();
         }
@@ -370,7 +372,8 @@ impl DeltaJob {
         let roots = roots.into_iter().map(|root| (root, None)).collect();
         let fetch =
             Fetch { roots, tables_only: true, destination: Destination::Store, priority: self.priority };
-        let (velod, job) = (&self.deltas.velod, self.deltas.sources.start(&fetch, None).await?);
+        let velod = &self.deltas.velod;
+        let job = self.deltas.sources.start(&fetch, None).await?;
         let _guard = CancelOnDrop(velod.clone(), job);
         let mut statuses = velod.watch(job, REPORT_INTERVAL.as_millis() as u32).await?;
         let mut last_running = Instant::now();
@@ -394,7 +397,8 @@ impl DeltaJob {
 
 /// Divides builds into the groups whose missing blobs one auxiliary job fetches.
 fn batches(builds: &[Build]) -> Vec<&[Build]> {
-    let (mut blobs, mut bytes) = (0, 0u64);
+    let mut blobs = 0;
+    let mut bytes = 0u64;
     let ends_batch = |build: &Build| {
         (blobs, bytes) = (blobs + build.missing.len(), bytes.saturating_add(build.missing_bytes));
         let is_full = blobs >= BATCH_BLOBS || bytes >= BATCH_BYTES;
@@ -421,7 +425,8 @@ struct CancelOnDrop(Velod, JobId);
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         if tokio::runtime::Handle::try_current().is_ok() {
-            let (velod, job) = (self.0.clone(), self.1);
+            let velod = self.0.clone();
+            let job = self.1;
             velo_runtime::spawn(async move { velod.cancel(job).await });
         }
     }

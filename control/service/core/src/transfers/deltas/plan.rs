@@ -153,7 +153,8 @@ impl Planner {
     /// Selects the missing blobs for which planning is worthwhile: those with a local ancestor, and those
     /// that may exist only as deltas. Sends no request to other nodes.
     pub(super) async fn candidates(&self, mut blobs: Vec<BlobId>) -> Result<Vec<BlobId>, VelodError> {
-        let (index, mut seen) = (self.index(), HashSet::new());
+        let index = self.index();
+        let mut seen = HashSet::new();
         blobs.retain(|blob| !index.producing(*blob).is_empty() && seen.insert(*blob));
         let graph = Graph::load(&self.velod, &blobs, |version| index.producing(version)).await?;
         blobs.retain(|blob| {
@@ -175,8 +176,10 @@ impl Planner {
         }
         let usable_links = |version| index.producing(version).into_iter().filter(&is_usable).collect();
         let mut graph = Graph::load(&self.velod, targets, usable_links).await?;
-        let (mut builds, mut remote) = (Vec::new(), Vec::new());
-        let (mut awaited, mut bases) = (HashSet::new(), HashSet::new());
+        let mut builds = Vec::new();
+        let mut remote = Vec::new();
+        let mut awaited = HashSet::new();
+        let mut bases = HashSet::new();
         for &target in targets {
             let links = graph.leading_to(target);
             if let Some(build) = Build::cheapest(target, &links, &graph.costs) {

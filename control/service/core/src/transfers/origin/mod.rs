@@ -384,7 +384,8 @@ impl Origin {
     /// Reads blobs into the store, except those in backoff.
     #[boxed]
     pub async fn fetch(&self, velod: &Velod, blobs: &[BlobId]) -> FetchResult {
-        let (started, mut fetched) = (Instant::now(), FetchResult::default());
+        let started = Instant::now();
+        let mut fetched = FetchResult::default();
         let offered = blobs.iter().copied().filter(|blob| self.progress_if_readable(blob).is_some());
         let mut reads = futures_util::stream::iter(offered)
             .map(|blob| async move {

@@ -80,8 +80,9 @@ impl VerifyingReader {
             return if hash_matches { Ok(None) } else { Err(OriginError::Mismatch(self.blob)) };
         }
         let len = max_bytes.min(self.size - self.position);
-        let (file, mut hasher, at) =
-            (Arc::clone(&self.file), self.hasher.clone(), self.offset + self.position);
+        let file = Arc::clone(&self.file);
+        let mut hasher = self.hasher.clone();
+        let at = self.offset + self.position;
         let spare = Arc::clone(&self.spare);
         let read = velo_runtime::spawn_blocking(move || {
             let mut bytes = spare.lock().pop().unwrap_or_default();

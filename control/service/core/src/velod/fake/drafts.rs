@@ -32,8 +32,8 @@ impl Drafts {
         request: DraftRequest,
     ) -> Reply {
         if let DraftRequest::Open { size_bytes, .. } = request {
-            let (file, pieces) =
-                (tempfile::tempfile().expect("a file"), Pieces::new(size_bytes.unwrap_or(UNSIZED_BYTES)));
+            let file = tempfile::tempfile().expect("a file");
+            let pieces = Pieces::new(size_bytes.unwrap_or(UNSIZED_BYTES));
             file.set_len(pieces.size_bytes()).expect("a sparse file");
             *owned = Some(Draft { file, pieces, have: PieceSet::new(pieces.count()) });
         }

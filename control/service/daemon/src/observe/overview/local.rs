@@ -61,7 +61,8 @@ impl Reporter {
         self.live.records.refresh().await;
         let status = self.cluster.peers().velod.status().await.unwrap_or_default();
         let snapshot = Arc::clone(&self.live.subscribe().borrow());
-        let (profile, rates) = (&self.cluster.profile, &snapshot.rates);
+        let profile = &self.cluster.profile;
+        let rates = &snapshot.rates;
         let node = NodeOverview {
             node: self.cluster.node.to_hex(),
             name: profile.name.clone(),
@@ -109,7 +110,8 @@ impl Reporter {
 
     /// Returns the traffic that this node receives, so that no byte is counted at both ends.
     fn traffic(&self, snapshot: &LiveSnapshot, status: &Status) -> Vec<ZoneTraffic> {
-        let (roster, zone) = (self.cluster.roster(), &self.cluster.profile.zone);
+        let roster = self.cluster.roster();
+        let zone = &self.cluster.profile.zone;
         let links = snapshot.links.iter().filter_map(|link| {
             Some(ZoneTraffic {
                 from: roster.get(&NodeId::from_hex(&link.node).ok()?)?.member.record.zone.clone(),

@@ -83,7 +83,8 @@ impl Overviews {
         let cluster = &self.local.cluster;
         let roster = cluster.roster();
         let members = roster.iter().filter(|entry| !entry.has_left()).map(|entry| {
-            let (node, record) = (entry.member.node(), &entry.member.record);
+            let node = entry.member.node();
+            let record = &entry.member.record;
             let state = match (cluster.is_active(entry), record.is_outdated()) {
                 (false, _) => OverviewState::Down,
                 (true, true) => OverviewState::Unsupported,

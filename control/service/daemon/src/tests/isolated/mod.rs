@@ -72,10 +72,12 @@ impl Fixture {
         peer: &Signer,
         respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static,
     ) -> Self {
-        let (dir, net) = (tempfile::tempdir().expect("a directory"), Arc::new(Net::default()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let net = Arc::new(Net::default());
         let node = velo_authority::init(dir.path(), "test").expect("a cluster").node;
-        let (velod, peer, requests) =
-            (Fake::new(node, &net), peer.public(), Arc::new(Mutex::new(Vec::new())));
+        let velod = Fake::new(node, &net);
+        let peer = peer.public();
+        let requests = Arc::new(Mutex::new(Vec::new()));
         let mut calls = Velod::new(Fake::new(peer, &net)).serve().await.expect("the server starts");
         let received = Arc::clone(&requests);
         tokio::spawn(async move {
@@ -249,7 +251,8 @@ async fn the_directory_finds_holders() {
 
 #[tokio::test]
 async fn an_id_prefix_is_resolved_by_a_peer() {
-    let (expected, other) = (blob(b"x"), blob(b"y"));
+    let expected = blob(b"x");
+    let other = blob(b"y");
     let fixture = Fixture::new(move |request| match request {
         PeerRequest::Resolve(_) => {
             PeerResponse::Ids(vec![(expected.blob, Some(expected)), (other.blob, None)])
@@ -279,7 +282,8 @@ async fn imports_a_file_by_url() {
     let fixture = Fixture::new(|_| PeerResponse::RetryAfter(0)).await;
     let url = mock::serve(|request| mock::file(&request, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
-    let (stores, jobs) = (ObjectStores::default(), fixture.fake_jobs(&[]));
+    let stores = ObjectStores::default();
+    let jobs = fixture.fake_jobs(&[]);
     let imports = Imports::new(
         fixture.cluster(),
         fixture.holder(),
@@ -315,7 +319,8 @@ async fn warming_fetches_locally_and_starts_peer_tasks() {
     let own_record: MemberRecord = own_record.open().expect("a record");
     let record = peer.sign(&MemberRecord { name: "other".to_owned(), ..own_record });
     assert_eq!(fixture.cluster.apply_members(vec![record]).await, [Ok(true)]);
-    let (weights, importer) = (blob(b"weights"), FixedImporter(blob(b"from a URL")));
+    let weights = blob(b"weights");
+    let importer = FixedImporter(blob(b"from a URL"));
     let jobs = fixture.fake_jobs(&[b"weights"]);
     let warming = Warming::new(fixture.cluster(), fixture.holder(), jobs, importer);
     let content = WarmContent::Url { url: "http://origin/file".to_owned(), hub: None, token: None };
@@ -376,7 +381,8 @@ async fn adding_a_repository_publishes_its_log() {
     let mut fixture = Fixture::new(respond_as_holder).await;
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
     let names = LocalNames { identity: fixture.cluster.identity.load_full(), refs: Arc::clone(&refs) };
-    let (settings, jobs) = (velo_config::Repositories::default(), fixture.fake_jobs(&[]));
+    let settings = velo_config::Repositories::default();
+    let jobs = fixture.fake_jobs(&[]);
     let records = Arc::new(velo_upstream::access::RecordStore::new(fixture.cluster()));
     let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), records, jobs, names, NoSync));
     let name = "x".parse().expect("a name");

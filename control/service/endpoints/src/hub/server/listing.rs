@@ -36,7 +36,8 @@ pub(super) async fn tree(
     revision_path: &RevisionPath,
     request: &Request,
 ) -> Result<Response, HubError> {
-    let (resolved, query) = (endpoint.client.resolve_path(hub, repo, revision_path).await?, request.query());
+    let resolved = endpoint.client.resolve_path(hub, repo, revision_path).await?;
+    let query = request.query();
     let selection =
         Selection::Folder { path: &resolved.path, recursive: has_flag(query, "recursive"), query };
     list(
@@ -75,7 +76,8 @@ async fn list(
     list_request: ListRequest<'_>,
     request: &Request,
 ) -> Result<Response, HubError> {
-    let (client, view) = (&endpoint.client, View { hub, repo, commit: &resolved.commit });
+    let client = &endpoint.client;
+    let view = View { hub, repo, commit: &resolved.commit };
     let Some(Page { entries, next }) = client.page(view, list_request).await? else {
         return Ok(missing_entry(repo, resolved));
     };

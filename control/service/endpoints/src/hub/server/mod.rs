@@ -316,8 +316,10 @@ async fn serve_file(
     // The lookup needs a full listing if a mirror sends no digest headers. It runs in a task, so that it
     // continues if the client disconnects.
     let lookup = velo_runtime::spawn({
-        let (client, hub, repo, resolved) =
-            (Arc::clone(&endpoint.client), upstream.clone(), repo.clone(), resolved.clone());
+        let client = Arc::clone(&endpoint.client);
+        let hub = upstream.clone();
+        let repo = repo.clone();
+        let resolved = resolved.clone();
         async move { client.file(View { hub: &hub, repo: &repo, commit: &resolved.commit }, &resolved.path).await }
     });
     let task_failed = |error: tokio::task::JoinError| RemoteError::Failed {

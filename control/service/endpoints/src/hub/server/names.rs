@@ -38,7 +38,8 @@ fn commit(tree: &ObjectId) -> String {
 
 /// Returns the tags that the caller may read.
 fn branches(endpoint: &Endpoint, caller: &Caller, name: &str) -> Vec<Branch> {
-    let (refs, tagged) = (endpoint.node.names(), format!("{name}:"));
+    let refs = endpoint.node.names();
+    let tagged = format!("{name}:");
     let untagged = name.parse().ok().and_then(|name| refs.live(&name));
     let is_tree = |id: &ObjectId| id.kind == ObjectKind::Tree;
     let branch = |entry: &RefState| {
@@ -72,7 +73,8 @@ pub(super) async fn handle(
     route: &Route,
     request: &Request,
 ) -> Response {
-    let (caller, namespace) = (&request.caller, &endpoint.client.namespace);
+    let caller = &request.caller;
+    let namespace = &endpoint.client.namespace;
     if namespace.is_key(super::bearer_token(&request.headers)) {
         caller.used_key("hub.names_key");
     } else if caller.token().is_none() && !(namespace.is_open() && caller.access().allows_anonymous) {
@@ -129,8 +131,8 @@ async fn serve_tree(
     route: &Route,
     request: &Request,
 ) -> Result<Response, ApiError> {
-    let (table, ResolvedPath { commit, path, .. }) =
-        (endpoint.node.content().load_table(tree).await?, resolved);
+    let table = endpoint.node.content().load_table(tree).await?;
+    let ResolvedPath { commit, path, .. } = resolved;
     Ok(match route {
         Route::Token(..) => {
             xet::issue_token(endpoint, &request.caller, None, repo, tree.to_string(), &request.headers)?
@@ -220,7 +222,8 @@ fn list(
     max: usize,
 ) -> (Vec<Value>, Option<String>) {
     let prefix = if folder.path.is_empty() { String::new() } else { format!("{}/", folder.path) };
-    let (mut entries, mut last) = (Vec::new(), after.max(&prefix).to_owned());
+    let mut entries = Vec::new();
+    let mut last = after.max(&prefix).to_owned();
     loop {
         let skips_folder = !recursive && last != prefix && last.ends_with('/');
         let is_done =
@@ -269,7 +272,8 @@ mod tests {
             let folder =
                 ResolvedPath { revision: String::new(), commit: String::new(), path: path.to_owned() };
             for max in 1..13 {
-                let (mut all, mut cursor) = (Vec::new(), Some(String::new()));
+                let mut all = Vec::new();
+                let mut cursor = Some(String::new());
                 while let Some(after) = cursor {
                     let (entries, next) = list(&table, &folder, recursive, &after, max);
                     assert!((1..=max).contains(&entries.len()));

@@ -73,8 +73,8 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
         let repo = Repo::new(kind, rest);
         return Some(repo.map_or(Route::Other, |repo| Route::Revision(repo, "main".to_owned())));
     };
-    let (repo, rest) =
-        (Repo::new(kind, &parts[..action_index].join("/"))?, parts[action_index + 1..].join("/"));
+    let repo = Repo::new(kind, &parts[..action_index].join("/"))?;
+    let rest = parts[action_index + 1..].join("/");
     if parts[action_index] != "tree" && parts[action_index] != "resolve" {
         let revision = percent_decode(&rest).filter(|revision| is_revision(revision))?;
         return Some(match parts[action_index] {

@@ -60,7 +60,9 @@ impl XorbStream {
         }
         if self.buffered(&range).is_none() {
             let (file, offset) = self.opened.position();
-            let (file, at, bytes) = (&file, offset + range.start, range.end - range.start);
+            let file = &file;
+            let at = offset + range.start;
+            let bytes = range.end - range.start;
             if let Some(placeholder) =
                 self.sendfile_queue.as_ref().and_then(|ranges| ranges.placeholder(file, at, bytes))
             {

@@ -74,8 +74,8 @@ impl Layout {
         let xorbs = range.start / CHUNK_BYTES / CHUNKS_PER_XORB..last.div_ceil(CHUNKS_PER_XORB);
         xorbs.map(move |xorb| {
             let first_chunk = xorb * CHUNKS_PER_XORB;
-            let (start, end) =
-                ((range.start / CHUNK_BYTES).max(first_chunk), last.min(first_chunk + CHUNKS_PER_XORB));
+            let start = (range.start / CHUNK_BYTES).max(first_chunk);
+            let end = last.min(first_chunk + CHUNKS_PER_XORB);
             let at = self.end_of(first_chunk);
             Term {
                 xorb,
@@ -94,11 +94,12 @@ impl Layout {
     /// Splits a range of a xorb into headers and file ranges.
     pub(super) fn parts(self, xorb: u64, range: Range<u64>) -> Vec<Part> {
         let Some(span) = self.span(xorb) else { return Vec::new() };
-        let (start, end) = (span.start + range.start, (span.start + range.end).min(span.end));
+        let start = span.start + range.start;
+        let end = (span.start + range.end).min(span.end);
         let mut parts = Vec::new();
         for chunk in start / STORED_CHUNK_BYTES..end.div_ceil(STORED_CHUNK_BYTES) {
-            let (at, data) =
-                (chunk * STORED_CHUNK_BYTES, chunk * CHUNK_BYTES..((chunk + 1) * CHUNK_BYTES).min(self.0));
+            let at = chunk * STORED_CHUNK_BYTES;
+            let data = chunk * CHUNK_BYTES..((chunk + 1) * CHUNK_BYTES).min(self.0);
             let cut = |from: u64, bytes: u64| {
                 start.saturating_sub(from).min(bytes)..end.saturating_sub(from).min(bytes)
             };

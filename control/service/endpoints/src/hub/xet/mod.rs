@@ -145,8 +145,9 @@ pub(super) fn issue_token(
         access_token: caller.token_id(),
         expires_ms,
     };
-    let (token, url, expires_s) =
-        (encrypt(&token_key(endpoint), &claims)?, base_url(headers), expires_ms / 1000);
+    let token = encrypt(&token_key(endpoint), &claims)?;
+    let url = base_url(headers);
+    let expires_s = expires_ms / 1000;
     let token_headers = [
         (HeaderName::from_static("x-xet-cas-url"), url.clone()),
         (HeaderName::from_static("x-xet-access-token"), token.clone()),
@@ -297,7 +298,9 @@ async fn import_with_linger(
     token: Option<String>,
 ) -> Result<SizedBlob, ImportFailure> {
     loop {
-        let (node, source, token) = (Arc::clone(&node), source.clone(), token.clone());
+        let node = Arc::clone(&node);
+        let source = source.clone();
+        let token = token.clone();
         let import = velo_runtime::spawn(async move {
             tokio::time::timeout(LINGER, node.import(&source, token.as_deref())).await
         });
@@ -337,8 +340,10 @@ fn terms(
     range: std::ops::Range<u64>,
     is_v2: bool,
 ) -> Result<(Vec<Value>, serde_json::Map<String, Value>), ApiError> {
-    let (seal, expires_ms) = (address_key(endpoint), now_ms() + LIFETIME_MS);
-    let (mut terms, mut xorbs) = (Vec::new(), serde_json::Map::new());
+    let seal = address_key(endpoint);
+    let expires_ms = now_ms() + LIFETIME_MS;
+    let mut terms = Vec::new();
+    let mut xorbs = serde_json::Map::new();
     for term in Layout(size_bytes).terms(range) {
         // Clients cache chunks by this hash, so it must identify the blob and the position in it.
         let hash = blake3::hash(format!("{blob} {}", term.xorb).as_bytes()).to_hex().to_string();

@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn decryption_requires_the_same_node_and_purpose() {
-        let (own, other) = (signer(), signer());
+        let own = signer();
+        let other = signer();
         let seal = AeadKey::new(&own.derive_secret("a"));
         let text = seal.encrypt(&(7u8, "token")).expect("randomness");
         assert_eq!(seal.decrypt::<(u8, String)>(&text), Some((7, "token".to_owned())));

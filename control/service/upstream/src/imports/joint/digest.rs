@@ -46,8 +46,10 @@ pub(super) async fn verify(
     if !digest.is_none() {
         turn.await;
     }
-    let (count, mut next) = (Pieces::new(size_bytes).count(), 0);
-    let (mut ready, mut spare) = (Batch::default(), Batch::default());
+    let count = Pieces::new(size_bytes).count();
+    let mut next = 0;
+    let mut ready = Batch::default();
+    let mut spare = Batch::default();
     // A digest is serial and limits a fast download. So another thread reads the next pieces meanwhile.
     while !digest.is_none() && (next < count || ready.len > 0) {
         let hashing = blocking(move || {

@@ -49,7 +49,8 @@ pub(super) async fn download(
     let access = &download.access;
     let remote =
         reads.then(|| context.sources.open_remote(&access.file, access.token.clone())).transpose()?;
-    let (mut may_repeat, mut may_reopen) = (true, true);
+    let mut may_repeat = true;
+    let mut may_reopen = true;
     loop {
         let mut joint = Joint::open(context, download, size_bytes, remote.clone()).await?;
         let is_resumed = joint.draft.count() > 0;
@@ -304,7 +305,8 @@ impl Joint {
     fn start_check(&mut self) {
         if self.check == Check::NotStarted {
             self.check = Check::Running;
-            let (download, draft) = (Arc::clone(&self.download), Arc::clone(&self.draft));
+            let download = Arc::clone(&self.download);
+            let draft = Arc::clone(&self.draft);
             let delay =
                 digest::standby_delay(self.notes.peers.rank(self.key.as_bytes()), self.pieces.size_bytes());
             let appointed = Arc::clone(&self.appointed);
@@ -318,7 +320,8 @@ impl Joint {
 
     /// Commits the complete draft, once it has matched the server's digest here or on another node.
     async fn finish(&mut self) -> Result<Option<Mapped>, ImportError> {
-        let (context, size_bytes) = (Arc::clone(&self.context), self.pieces.size_bytes());
+        let context = Arc::clone(&self.context);
+        let size_bytes = self.pieces.size_bytes();
         if let Some(mapped) = self.mapped.take() {
             if self.draft.id(size_bytes) == mapped.0.blob {
                 self.draft.commit(size_bytes).await?;
@@ -341,7 +344,8 @@ impl Joint {
         }
         let blob = self.draft.commit(size_bytes).await?.blob;
         let file = &self.download.access.file;
-        let (url, ms) = (redact_url(&file.url), self.started.elapsed().as_millis() as u64);
+        let url = redact_url(&file.url);
+        let ms = self.started.elapsed().as_millis() as u64;
         tracing::info!(url, %blob, bytes = size_bytes, ms, "read for the cluster");
         let mapped = context.mappings.sign(file, blob, size_bytes, self.notes.attestations());
         context.witnesses.publish(vec![(file.key(), mapped.1.clone())]).await?;

@@ -62,7 +62,8 @@ impl Notes {
         for piece in
             pieces.extract_if(.., |_| self.context.cross_checker.is_due(&self.access.file) && !is_alone())
         {
-            let (checker, access) = (Arc::clone(&self.context.cross_checker), self.access.clone());
+            let checker = Arc::clone(&self.context.cross_checker);
+            let access = self.access.clone();
             self.unchecked.push(piece.0);
             self.checks.spawn(scoped(async move {
                 Ok((piece, checker.request(&access.file, access.token.as_deref(), piece).await?))
@@ -89,7 +90,8 @@ impl Notes {
     }
 
     fn publish(&mut self, pieces: &[Piece]) {
-        let (context, file) = (Arc::clone(&self.context), &self.access.file);
+        let context = Arc::clone(&self.context);
+        let file = &self.access.file;
         if !pieces.is_empty() && !self.attestations.contains_key(&context.cluster.node) {
             // The id is unknown, so the attestation is that of a part.
             let part = SourceFile { part: Some((0, file.size_bytes.unwrap_or(0))), ..file.clone() };
@@ -110,7 +112,8 @@ impl Notes {
     /// Applies the notes of the board. Values without a trusted signature are ignored, so that their pieces count as
     /// lost, and are downloaded again.
     pub(super) fn receive(&mut self, notes: Vec<Note>, draft: &Draft) -> Result<(), DraftError> {
-        let (cluster, mappings) = (&self.context.cluster, &self.context.mappings);
+        let cluster = &self.context.cluster;
+        let mappings = &self.context.mappings;
         for note in notes {
             match note {
                 Note::Joined(node) => self.peers.add(node),

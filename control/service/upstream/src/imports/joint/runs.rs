@@ -39,7 +39,8 @@ impl Runs {
     pub(super) fn new(download: &Arc<Download>, draft: &Arc<Draft>, size_bytes: u64, remote: Remote) -> Self {
         let expected = version::consistency_check(&download.access.file.version);
         let ranges = Ranges::new(remote.clone(), expected, Arc::clone(&download.read_bytes));
-        let (download, draft) = (Arc::clone(download), Arc::clone(draft));
+        let download = Arc::clone(download);
+        let draft = Arc::clone(draft);
         Self { download, draft, size_bytes, remote, ranges, running: Vec::new(), tasks: JoinSet::new() }
     }
 
@@ -65,7 +66,9 @@ impl Runs {
 
     pub(super) fn start(&mut self, run: Range<u64>) {
         let bytes = run.start * PIECE_BYTES..self.size_bytes.min(run.end * PIECE_BYTES);
-        let (download, draft, pieces) = (Arc::clone(&self.download), Arc::clone(&self.draft), run.clone());
+        let download = Arc::clone(&self.download);
+        let draft = Arc::clone(&self.draft);
+        let pieces = run.clone();
         let mirror = self.is_mirrored().then(|| self.remote.clone());
         let ranges = Arc::clone(&self.ranges);
         let task = self.tasks.spawn(scoped(async move {

@@ -78,7 +78,8 @@ impl Connector {
         let best_rank = link.fabrics.best_rank(self.local.tcp_rank);
         let mut fabrics = Vec::new();
         for fabric in &mut self.local.packets {
-            let (kind, count) = (fabric.kind.fabric(), fabric.path_count());
+            let kind = fabric.kind.fabric();
+            let count = fabric.path_count();
             let wanted = match link.forced_fabric {
                 Some((forced, _)) => forced == kind && link.fabrics.sets.is_empty(),
                 None => fabric.rank < best_rank,
@@ -102,7 +103,8 @@ impl Connector {
         match &self.local.rdma {
             // An equal rank is allowed, because the new queue pairs may join existing ones.
             Some(rdma) if rdma.rank <= best_rank && rdma.rank < self.local.tcp_rank && !pairs.is_empty() => {
-                let (rank, ports) = (rdma.rank, pairs.iter().map(PendingPair::to_offer).collect());
+                let rank = rdma.rank;
+                let ports = pairs.iter().map(PendingPair::to_offer).collect();
                 let offered =
                     OfferedFabric::Rails(OfferedRails { provider: rdma.provider().to_owned(), ports });
                 fabrics.push((rank, offered, LocalEndpoints::Pairs(pairs)));

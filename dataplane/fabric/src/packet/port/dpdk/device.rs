@@ -180,7 +180,8 @@ impl Device {
             }
             Self::AfPacket { interface } => {
                 // The block size must be a multiple of both the frame size and the page size.
-                let (frame, count) = (self.data_bytes(sizes), sizes.descriptors);
+                let frame = self.data_bytes(sizes);
+                let count = sizes.descriptors;
                 let block = frame.max(4_096);
                 format!(
                     "iface={interface},qpairs={queues},qdisc_bypass=1,blocksz={block},framesz={frame},framecnt={count}"
@@ -298,7 +299,8 @@ const NON_CAPTURING_DRIVERS: [&str; 5] =
 /// Returns the host interfaces that a `--vdev` string captures. Devices can be nested:
 /// `net_failsafe0,dev(net_af_xdp0,iface=eth0)`.
 fn captured_by(vdev: &str) -> Vec<&str> {
-    let (mut driver, mut captured) = ("", Vec::new());
+    let mut driver = "";
+    let mut captured = Vec::new();
     for word in vdev.split([',', '(', ')']) {
         match word.split_once('=') {
             None if word.starts_with("net_") => driver = word,

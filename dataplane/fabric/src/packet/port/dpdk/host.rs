@@ -81,7 +81,8 @@ impl HostInterface {
                 uses.push(format!("the default route by {}", link.name));
             }
         }
-        let (mut address_owner, mut addresses) = (&device_link, netlink.all_addresses(device_link.index)?);
+        let mut address_owner = &device_link;
+        let mut addresses = netlink.all_addresses(device_link.index)?;
         for link in masters(&links, &device_link) {
             let master_addresses = netlink.all_addresses(link.index)?;
             if !master_addresses.is_empty() {

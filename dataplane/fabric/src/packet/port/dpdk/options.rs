@@ -90,7 +90,8 @@ impl DpdkOptions {
         if let Some(descriptors) = self.descriptors {
             check_range("the number of descriptors", descriptors, 16..=DESCRIPTORS_MAX)?;
             if !descriptors.is_power_of_two() {
-                let (value, range) = (descriptors.to_string(), "a power of two".into());
+                let value = descriptors.to_string();
+                let range = "a power of two".into();
                 return Err(DpdkError::Option { option: "the number of descriptors", value, range });
             }
         }

@@ -29,7 +29,8 @@ pub(super) fn free_huge_mb() -> u64 {
 
 /// Decides whether EAL uses huge pages.
 pub(super) fn should_use_huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
-    let (wanted_mb, free_mb) = (options.memory_mb(), free_huge_mb());
+    let wanted_mb = options.memory_mb();
+    let free_mb = free_huge_mb();
     let huge_page_device = options.devices.iter().find(|device| device.needs_huge_pages());
     match (options.huge_pages, huge_page_device) {
         (HugePages::No, Some(device)) => Err(DpdkError::Option {

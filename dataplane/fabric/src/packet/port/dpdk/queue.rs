@@ -171,7 +171,8 @@ impl FramePort for DpdkPort {
             self.counters.tx_full += 1;
             return Ok(0);
         }
-        let (mut filled, mut bytes) = (0, 0);
+        let mut filled = 0;
+        let mut bytes = 0;
         while filled < BURST_MIN || bytes < BURST_BYTES {
             if self.tx_pending == self.tx_batch.len {
                 if self.tx_pending == BURST {

@@ -264,7 +264,8 @@ mod tests {
 
     #[test]
     fn mana_needs_an_interface_that_is_down() {
-        let (up, down) = (interface("eth0", true, &["192.0.2.7"]), interface("enP1", false, &[]));
+        let up = interface("eth0", true, &["192.0.2.7"]);
+        let down = interface("enP1", false, &[]);
         let (reason, advice) = bifurcated_sharing("mana", true, vec![up.clone()]).unwrap_err();
         assert!(reason.contains("eth0") && advice.contains("down"), "{reason}; {advice}");
         let port = Some(down.card);
@@ -276,7 +277,8 @@ mod tests {
     fn a_device_of_another_driver_must_be_bound_to_vfio() {
         let devices = tempfile::tempdir().unwrap();
         let device = |address: &str, driver: &str| {
-            let (path, driver) = (devices.path().join(address), devices.path().join(driver));
+            let path = devices.path().join(address);
+            let driver = devices.path().join(driver);
             fs::create_dir_all(&path).unwrap();
             fs::create_dir_all(&driver).unwrap();
             symlink(driver, path.join("driver")).unwrap();

@@ -78,11 +78,13 @@ impl Dpdk {
         };
         if code == -libc::ENOMEM && huge {
             // Another process took the huge pages after the check.
-            let (wanted_mb, free_mb) = (options.memory_mb(), prerequisites::free_huge_mb());
+            let wanted_mb = options.memory_mb();
+            let free_mb = prerequisites::free_huge_mb();
             return Err(DpdkError::NoHugePages { wanted_mb, free_mb });
         }
         if code < 0 {
-            let (reason, arguments) = (io::Error::from_raw_os_error(-code), arguments.join(" "));
+            let reason = io::Error::from_raw_os_error(-code);
+            let arguments = arguments.join(" ");
             return Err(DpdkError::Eal { reason, arguments, log: log::recent_lines() });
         }
         let opened = options.devices.iter().map(|_| AtomicBool::new(false)).collect();
@@ -117,7 +119,8 @@ impl Dpdk {
             return Err(failed("opening it", io::ErrorKind::AlreadyExists.into()));
         }
         let mut sizes = options.sizes(&device);
-        let (data_bytes, sharing) = (device.data_bytes(&sizes), &self.0.sharing[index]);
+        let data_bytes = device.data_bytes(&sizes);
+        let sharing = &self.0.sharing[index];
         let mut mtu = 0;
         if let Some(interface) = sharing.shared() {
             // Drivers also apply their MTU to the kernel's interface, so keep the current value.

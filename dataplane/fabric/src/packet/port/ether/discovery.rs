@@ -111,7 +111,8 @@ pub(super) fn build_request(headers: &Headers, hop: IpAddr) -> Option<DiscoveryF
 pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<DiscoveryOutcome> {
     let IpAddr::V4(local) = headers.local.ip() else { return None };
     let (arp_packet, _) = Arp::ref_from_prefix(packet).ok()?;
-    let (sender, mac) = (Ipv4Addr::from(arp_packet.sender), Mac(arp_packet.sender_mac));
+    let sender = Ipv4Addr::from(arp_packet.sender);
+    let mac = Mac(arp_packet.sender_mac);
     if arp_packet.hardware.get() != ARP_ETHERNET
         || arp_packet.protocol.get() != super::header::TYPE_IPV4
         || arp_packet.hardware_bytes != 6
@@ -295,7 +296,8 @@ mod tests {
     fn request_and_reply_resolve_both_addresses() {
         for (a, b) in [("10.0.0.1:1", "10.0.0.2:2"), ("[fd00::1]:1", "[fd00::2:3]:2")] {
             for vlan in [None, Some(7)] {
-                let (a, b) = (headers(a, 1, vlan), headers(b, 2, vlan));
+                let a = headers(a, 1, vlan);
+                let b = headers(b, 2, vlan);
                 let solicitation = build_request(&a, b.local.ip()).unwrap();
                 let outcome = receive(&b, solicitation.as_bytes()).unwrap();
                 assert_eq!(outcome.learned.unwrap(), (a.local.ip(), a.mac, true));

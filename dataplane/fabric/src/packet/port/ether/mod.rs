@@ -294,7 +294,8 @@ impl<F: FramePort> Port for Ether<F> {
             frames, headers, resolver, neighbours, discovery_queue, counters, datagram_max_bytes, ..
         } = self;
         let payload_range = headers.total_len()..headers.total_len() + *datagram_max_bytes;
-        let (mut datagrams, mut dropped) = (0, 0);
+        let mut datagrams = 0;
+        let mut dropped = 0;
         frames.tx_burst(&mut |buffer| {
             loop {
                 if let Some(discovery_frame) = discovery_queue.pop_front() {

@@ -244,7 +244,8 @@ struct Wire {
 
 impl Wire {
     fn pair() -> (Self, Self) {
-        let (a, b) = (FrameQueue::default(), FrameQueue::default());
+        let a = FrameQueue::default();
+        let b = FrameQueue::default();
         (
             Self { mac: LOCAL_MAC, interface: None, rx: a.clone(), tx: b.clone() },
             Self { mac: OTHER_MAC, interface: None, rx: b, tx: a },

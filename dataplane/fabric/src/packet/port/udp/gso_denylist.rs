@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn entries_expire_and_the_oldest_is_evicted() {
-        let (mut gso_denied, now) = (GsoDenylist::default(), Instant::now());
+        let mut gso_denied = GsoDenylist::default();
+        let now = Instant::now();
         let to = |port: usize| SocketAddr::from(([10, 0, 0, 1], port as u16));
         gso_denied.add(now, to(1));
         assert!(

@@ -106,7 +106,8 @@ pub(super) fn receive(
         header.msg_controllen = CONTROL_BYTES as _;
     }
     if let Some(ScatterTarget { head_bytes, payload_bytes, buffer }) = &mut scatter_target {
-        let (mut iovec_count, mut rest) = (0, &mut slab.bytes[..RX_BUFFER_BYTES]);
+        let mut iovec_count = 0;
+        let mut rest = &mut slab.bytes[..RX_BUFFER_BYTES];
         let mut push_iovec = |bytes: &mut [u8]| {
             vectors[iovec_count]
                 .write(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() });
@@ -168,7 +169,8 @@ pub(super) fn receive(
 
 /// Returns the GRO segment size and the ECN mark of a message.
 fn parse_control(header: &libc::msghdr) -> (Option<usize>, Ecn) {
-    let (mut segment, mut ecn) = (None, Ecn::NotCapable);
+    let mut segment = None;
+    let mut ecn = Ecn::NotCapable;
     // SAFETY: the kernel has filled the control buffer, which the header describes, and set its length.
     let mut next = unsafe { libc::CMSG_FIRSTHDR(header) };
     while !next.is_null() {
@@ -293,7 +295,8 @@ pub(super) fn send(
     // SAFETY: as above.
     let mut names: [libc::sockaddr_in6; TX_MESSAGES] = unsafe { mem::zeroed() };
     let mut vectors = [MaybeUninit::<libc::iovec>::uninit(); TX_IOVECS];
-    let (mut iovec_count, mut first_iovecs) = (0, [0; TX_MESSAGES]);
+    let mut iovec_count = 0;
+    let mut first_iovecs = [0; TX_MESSAGES];
     let mut controls = [EMPTY_CONTROL; TX_MESSAGES];
     for (i, message) in messages.iter().enumerate() {
         first_iovecs[i] = iovec_count;
@@ -394,7 +397,8 @@ fn parse_address(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
             Some(SocketAddrV4::new(ip, u16::from_be(name.sin_port)).into())
         }
         libc::AF_INET6 => {
-            let (ip, port) = (Ipv6Addr::from(name.sin6_addr.s6_addr), u16::from_be(name.sin6_port));
+            let ip = Ipv6Addr::from(name.sin6_addr.s6_addr);
+            let port = u16::from_be(name.sin6_port);
             Some(match ip.to_ipv4_mapped() {
                 Some(ip) => SocketAddrV4::new(ip, port).into(),
                 None => SocketAddrV6::new(ip, port, 0, name.sin6_scope_id).into(),

@@ -231,7 +231,9 @@ impl Udp {
         if self.sent < self.outgoing.len() && self.flush(&EmptySource)? {
             return Ok(0);
         }
-        let (mut at, mut datagrams, mut gathered_count) = (0, 0, 0);
+        let mut at = 0;
+        let mut datagrams = 0;
+        let mut gathered_count = 0;
         let max = if self.gso { SEGMENTS_MAX } else { 1 };
         while self.outgoing.len() < TX_MESSAGES
             && gathered_count + max <= MAX_GATHERED
@@ -240,7 +242,8 @@ impl Udp {
         {
             let len = tx_datagram.len.min(DATAGRAM_MAX_BYTES);
             let path = self.tx[at..at + len].get(socket::PATH_OFFSET).copied().unwrap_or(0);
-            let (mut end, mut count) = (at + len, 1);
+            let mut end = at + len;
+            let mut count = 1;
             if let Some(payload_ref) = payload_ref {
                 if payload_ref.stride <= PREFETCHED_MAX_BYTES {
                     velo_simd::prefetch(source.payload_ref(&payload_ref));
@@ -392,7 +395,9 @@ impl Udp {
     ) -> io::Result<usize> {
         self.counters.calls += 1;
         let counters = &mut self.counters;
-        let (mut datagrams, mut dropped, mut longest) = (0, 0, 0);
+        let mut datagrams = 0;
+        let mut dropped = 0;
+        let mut longest = 0;
         let received =
             message::receive(self.socket.as_fd(), &mut self.rx, scatter_target, |slab, received| {
                 // The protocol has no empty datagrams.

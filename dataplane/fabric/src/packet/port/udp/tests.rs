@@ -24,7 +24,8 @@ fn datagram(number: usize, len: usize) -> Vec<u8> {
 
 /// Sends the datagrams in order, and returns the number that the port accepted.
 fn send(from: &mut Udp, datagrams: &[(SocketAddr, Vec<u8>, Ecn)]) -> usize {
-    let (mut next, mut accepted) = (0, 0);
+    let mut next = 0;
+    let mut accepted = 0;
     while next < datagrams.len() {
         accepted += from
             .tx_burst(&mut |buffer| {
@@ -56,8 +57,10 @@ fn datagrams_of_every_size_arrive_in_order_and_whole() {
     for ip in [V4, V6] {
         for offload in [true, false] {
             let options = UdpOptions { offload, ..UdpOptions::default() };
-            let (mut a, mut b) = (port(ip, &options), port(ip, &options));
-            let (from, to) = (a.local(), b.local());
+            let mut a = port(ip, &options);
+            let mut b = port(ip, &options);
+            let from = a.local();
+            let to = b.local();
             // Mixes runs of equal size with shorter, longer and maximum-size datagrams.
             let mut sizes = vec![1472; 100];
             sizes.extend([500, 1472, 1472, 1473, 16, 1, 20, DATAGRAM_MAX_BYTES, DATAGRAM_MAX_BYTES, 9000]);
@@ -74,7 +77,8 @@ fn datagrams_of_every_size_arrive_in_order_and_whole() {
                 assert_eq!(delivered.2, Ecn::Capable);
             }
             let bytes: usize = sizes.iter().sum();
-            let (a, b) = (a.counters(), b.counters());
+            let a = a.counters();
+            let b = b.counters();
             assert_eq!((a.tx_datagrams, a.tx_bytes), (sent.len() as u64, bytes as u64));
             assert_eq!((b.rx_datagrams, b.rx_bytes), (sent.len() as u64, bytes as u64));
             assert_eq!((a.gso_refused, a.tx_dropped, b.rx_dropped), (0, 0, 0));
@@ -86,7 +90,8 @@ fn datagrams_of_every_size_arrive_in_order_and_whole() {
 fn ecn_marks_round_trip() {
     for ip in [V4, V6] {
         let options = UdpOptions::default();
-        let (mut a, mut b) = (port(ip, &options), port(ip, &options));
+        let mut a = port(ip, &options);
+        let mut b = port(ip, &options);
         let marks = [Ecn::NotCapable, Ecn::Capable, Ecn::Congested, Ecn::Congested, Ecn::Capable];
         let sent: Vec<_> = marks.iter().map(|&ecn| (b.local(), datagram(1, 100), ecn)).collect();
         send(&mut a, &sent);
@@ -161,7 +166,8 @@ fn a_group_shares_a_port_and_each_worker_gets_its_paths() {
 #[test]
 fn unsendable_datagrams_are_counted_and_skipped() {
     let options = UdpOptions::default();
-    let (mut a, mut b) = (port(V4, &options), port(V4, &options));
+    let mut a = port(V4, &options);
+    let mut b = port(V4, &options);
     // An IPv4 socket cannot send to an IPv6 address.
     let unroutable = SocketAddr::from((V6, b.local().port()));
     let good = |i| (b.local(), datagram(i, 300), Ecn::Capable);
@@ -176,7 +182,8 @@ fn unsendable_datagrams_are_counted_and_skipped() {
 #[test]
 fn failed_gso_falls_back_to_single_datagrams() {
     let options = UdpOptions::default();
-    let (mut a, mut b) = (port(V4, &options), port(V4, &options));
+    let mut a = port(V4, &options);
+    let mut b = port(V4, &options);
     let to = b.local();
     let sent: Vec<_> = (0..10).map(|i| datagram(i, 1000)).collect();
     for (i, bytes) in sent.iter().enumerate() {
@@ -221,7 +228,8 @@ fn failed_gso_falls_back_to_single_datagrams() {
 #[test]
 fn blocked_datagrams_are_sent_before_new_ones() {
     let options = UdpOptions::default();
-    let (mut a, mut b) = (port(V4, &options), port(V4, &options));
+    let mut a = port(V4, &options);
+    let mut b = port(V4, &options);
     let to = b.local();
     a.tx[..5].copy_from_slice(b"first");
     a.outgoing.push(TxMessage {
@@ -246,7 +254,8 @@ fn blocked_datagrams_are_sent_before_new_ones() {
 fn the_descriptor_is_readable_when_a_datagram_is_queued() {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let options = UdpOptions::default();
-    let (mut a, mut b) = (port(V4, &options), port(V4, &options));
+    let mut a = port(V4, &options);
+    let mut b = port(V4, &options);
     let readable = |port: &mut Udp, wait_ms: i64| {
         assert!(port.arm().unwrap());
         let mut fds = [PollFd::from_borrowed_fd(port.descriptor().unwrap(), PollFlags::IN)];
@@ -331,7 +340,8 @@ impl DatagramSource for TestSource {
             to[..len - payload_ref].copy_from_slice(&bytes[..len - payload_ref]);
             count += 1;
         }
-        let (offset, payload_refs) = (self.next_tail as u32, payload_ref * count);
+        let offset = self.next_tail as u32;
+        let payload_refs = payload_ref * count;
         self.next += count;
         self.next_tail += payload_refs;
         let payload_ref = (payload_ref > 0).then_some(PayloadRef {
@@ -363,7 +373,8 @@ fn gathered_payloads_arrive_intact() {
     for ip in [V4, V6] {
         for offload in [true, false] {
             let options = UdpOptions { offload, ..UdpOptions::default() };
-            let (mut a, mut b) = (port(ip, &options), port(ip, &options));
+            let mut a = port(ip, &options);
+            let mut b = port(ip, &options);
             let mut source = TestSource::new(b.local(), &gather_sizes());
             while source.next < source.datagrams.len() {
                 assert!(a.tx_gather(&mut source).unwrap() > 0);
@@ -380,7 +391,8 @@ fn gathered_payloads_arrive_intact() {
 
 #[test]
 fn gathered_payloads_survive_a_full_send_buffer() {
-    let (mut a, mut b) = (port(V4, &UdpOptions::default()), port(V4, &UdpOptions::default()));
+    let mut a = port(V4, &UdpOptions::default());
+    let mut b = port(V4, &UdpOptions::default());
     let mut source = TestSource::new(b.local(), &[(2000, 1900), (2000, 1900), (3000, 2900)]);
     let mut at = 0;
     while let Some((tx_datagram, payload_ref)) = source.next(&mut a.tx[at..], 4) {
@@ -451,7 +463,8 @@ impl DatagramSink for TestSink {
 /// each whether it was received at its destination.
 fn run_scatter(ip: IpAddr, sent: &[(usize, usize)], payload_bytes: usize, count: usize) -> Vec<bool> {
     let options = UdpOptions::default();
-    let (mut a, mut b) = (port(ip, &options), port(ip, &options));
+    let mut a = port(ip, &options);
+    let mut b = port(ip, &options);
     let memory = vec![0; count * payload_bytes];
     let mut sink = TestSink { memory, payload_bytes, next: 0, delivered: Vec::new() };
     let sent: Vec<_> =

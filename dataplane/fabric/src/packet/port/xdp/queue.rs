@@ -105,7 +105,8 @@ impl Queue {
         if available == 0 {
             return Ok(0);
         }
-        let (count, mut frames) = (available.min(BURST), 0);
+        let count = available.min(BURST);
+        let mut frames = 0;
         for index in 0..count {
             let fragment = self.rings.receive.peek(index);
             let continued = fragment.options & CONTINUED != 0;

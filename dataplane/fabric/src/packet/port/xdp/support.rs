@@ -68,7 +68,9 @@ mod tests {
     use super::*;
 
     fn interface(mtu: usize, queues: u32, is_aggregate: bool) -> Interface {
-        let (mac, program, rate_bytes_per_s) = (None, None, None);
+        let mac = None;
+        let program = None;
+        let rate_bytes_per_s = None;
         Interface { index: 1, mac, mtu, is_up: true, program, queues, rate_bytes_per_s, is_aggregate }
     }
 

@@ -233,7 +233,8 @@ impl ReadBytes {
         let bad = |field| ProtocolError::Field { frame: "read", field };
         let (bytes, _) = Self::ref_from_prefix(bytes).map_err(|_| bad("length"))?;
         let read_kind = ReadKind::from_wire(bytes.read_kind).ok_or_else(|| bad("kind"))?;
-        let (len, segment_bytes) = (bytes.len.get(), bytes.segment_bytes.get());
+        let len = bytes.len.get();
+        let segment_bytes = bytes.segment_bytes.get();
         if usize::from(bytes.slot.get()) >= READS_PER_PATH {
             return Err(bad("slot"));
         }
@@ -285,7 +286,8 @@ impl CreditBytes {
     fn decode(bytes: &[u8]) -> Result<Message, ProtocolError> {
         let bad = |field| ProtocolError::Field { frame: "credit", field };
         let (bytes, _) = Self::ref_from_prefix(bytes).map_err(|_| bad("length"))?;
-        let (first, mask) = (bytes.first.get(), bytes.mask.get());
+        let first = bytes.first.get();
+        let mask = bytes.mask.get();
         if usize::from(bytes.slot.get()) >= READS_PER_PATH {
             return Err(bad("slot"));
         }
@@ -310,7 +312,9 @@ impl ShortBytes {
     fn decode(bytes: &[u8]) -> Result<Message, ProtocolError> {
         let bad = |field| ProtocolError::Field { frame: "control", field };
         let (bytes, _) = Self::ref_from_prefix(bytes).map_err(|_| bad("length"))?;
-        let (slot, word, detail) = (bytes.slot.get(), bytes.word.get(), bytes.detail);
+        let slot = bytes.slot.get();
+        let word = bytes.word.get();
+        let detail = bytes.detail;
         match bytes.kind {
             END | REFUSE | READY if usize::from(slot) >= READS_PER_PATH => Err(bad("slot")),
             END if detail == 0 => Ok(Message::End { slot, read: word }),

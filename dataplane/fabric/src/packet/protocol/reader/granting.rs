@@ -142,7 +142,8 @@ impl Reader {
         let max = available_window.min(pacer.available()).min(*budget)
             / Pacer::cost(u64::from(state.segment_bytes), 1).max(1);
         let max = (max.max(1)).min(SEGMENTS_PER_CREDIT.into()) as u32;
-        let (number, stamp) = (self.next_credit, (now / 1_000) as u32);
+        let number = self.next_credit;
+        let stamp = (now / 1_000) as u32;
         let (first, mask, bytes) = state.grant(number, stamp, max)?;
         self.next_credit = number.wrapping_add(1);
         self.inflight += bytes;

@@ -25,8 +25,10 @@ impl Reader {
     ) {
         let Some(state) = &mut self.slots[slot] else { return };
         let granted_before = state.granted_bytes();
-        let (now_us, wait_us) = ((now / 1_000) as u32, (self.rtt.tail_timeout() / 1_000) as u32);
-        let (delivered_credits, congestion) = (&self.delivered_credits, &mut self.congestion);
+        let now_us = (now / 1_000) as u32;
+        let wait_us = (self.rtt.tail_timeout() / 1_000) as u32;
+        let delivered_credits = &self.delivered_credits;
+        let congestion = &mut self.congestion;
         let lost = state.detect_loss(newest, self.reordering.threshold(), now_us, wait_us, |credit| {
             // If no data arrived for a grant, assume that the CREDIT was lost, which does not indicate
             // congestion.
@@ -94,7 +96,8 @@ impl Reader {
     /// Returns the time of a slot's tail loss timeout, or of its next READ if no segment is in flight.
     fn slot_deadline(&self, slot: usize) -> u64 {
         let Some(state) = &self.slots[slot] else { return u64::MAX };
-        let (timeouts, wait) = (state.timeouts, self.rtt.tail_timeout());
+        let timeouts = state.timeouts;
+        let wait = self.rtt.tail_timeout();
         if !state.has_in_flight() {
             // Confirmed reads go first, so a read whose READ or READY was lost could wait for long.
             let may_be_lost = !state.confirmed && self.rtt.is_long();

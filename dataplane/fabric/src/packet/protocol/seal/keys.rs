@@ -154,7 +154,8 @@ impl Generation {
             Cipher::Aes128Gcm => &AES_128_GCM,
             Cipher::ChaCha20Poly1305 => &CHACHA20_POLY1305,
         };
-        let (mut key, mut iv) = ([0; 32], [0; 12]);
+        let mut key = [0; 32];
+        let mut iv = [0; 12];
         let key = &mut key[..algorithm.key_len()];
         hkdf_expand(&secret, &[b"velo packet key"], key);
         hkdf_expand(&secret, &[b"velo packet iv"], &mut iv);

@@ -32,7 +32,8 @@ impl ReplayWindow {
 
     /// Records `number` and returns whether it is new.
     pub(super) fn accept(&mut self, number: u64) -> bool {
-        let (word, newest_word) = (number / 64, self.newest / 64);
+        let word = number / 64;
+        let newest_word = self.newest / 64;
         if number > self.newest {
             // Clear the words that the window advances over.
             let steps = (word - newest_word).min(WORDS as u64);
@@ -43,7 +44,8 @@ impl ReplayWindow {
         } else if self.newest - number >= REPLAY_WINDOW_PACKETS {
             return false;
         }
-        let (word, bit) = (&mut self.seen[word as usize % WORDS], 1 << (number % 64));
+        let word = &mut self.seen[word as usize % WORDS];
+        let bit = 1 << (number % 64);
         let is_new = *word & bit == 0;
         *word |= bit;
         is_new
@@ -75,7 +77,9 @@ mod tests {
     proptest! {
         #[test]
         fn the_window_matches_a_reference_set(steps in prop::collection::vec((any::<bool>(), 0..6_000u64, 0..6_000u64), 1..400)) {
-            let (mut replay, mut seen, mut newest) = (ReplayWindow::default(), HashSet::from([0]), 0u64);
+            let mut replay = ReplayWindow::default();
+            let mut seen = HashSet::from([0]);
+            let mut newest = 0u64;
             for (ahead, near, far) in steps {
                 let number = if ahead { newest + near % 100 * (far % 100) } else { newest.saturating_sub(far) };
                 newest = newest.max(number);

@@ -175,7 +175,8 @@ fn a_payload_is_decrypted_at_its_destination_only_if_it_is_authentic() {
     let data = Data { slot: 300, segment: 0, read: 1, len: 2_000, credit: 1, echo: 0, held: 0 };
     for cipher in CIPHERS {
         let (mut sealer, mut opener) = pair(Protection::Sealed(cipher));
-        let (mut frame, mut destination) = ([0; 2_000 + DATA_OVERHEAD_BYTES], [0; 2_000]);
+        let mut frame = [0; 2_000 + DATA_OVERHEAD_BYTES];
+        let mut destination = [0; 2_000];
         sealer.data(&mut frame, &data, &[9; 2_000]).unwrap();
         for at in [DATA_HEADER_BYTES - 1, DATA_HEADER_BYTES, frame.len() - 1] {
             let mut damaged = frame;
