@@ -4,6 +4,10 @@
 use std::fs;
 use std::path::Path;
 
+/// The settings that turn a harness off, each with the start of a test that needs it.
+const MARKERS: [(&str, &str); 4] =
+    [("test", "#[test"), ("test", "#[cfg(test)]"), ("doctest", "/// ```"), ("doctest", "//! ```")];
+
 /// Returns the text of a file, or of all files in a folder.
 fn text(path: &Path) -> String {
     match path.read_dir() {
@@ -18,7 +22,7 @@ fn targets_without_a_harness_have_no_tests() {
         for target in text(&sources.with_file_name("Cargo.toml")).split("\n[") {
             let file = target.lines().find_map(|line| line.strip_prefix("path = \"src/")?.strip_suffix('"'));
             let path = file.map_or(sources.clone(), |file| sources.join(file));
-            for (setting, marker) in [("test", "#[test"), ("test", "#[cfg(test)]"), ("doctest", "```")] {
+            for (setting, marker) in MARKERS {
                 let is_off = target.contains(&format!("\n{setting} = false"));
                 assert!(
                     !is_off || !text(&path).contains(marker),
