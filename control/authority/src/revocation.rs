@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use velo_config::Paths;
 use velo_object::NodeId;
+use velo_order::CollectMap as _;
 use velo_peers::signed::{Signed, Statement};
 
 use super::{AuthorityError, files};
@@ -155,7 +156,7 @@ impl Revocations {
             return MergeOutcome::Invalid;
         }
         let received: BTreeMap<NodeId, u64> =
-            list.revoked.iter().map(|revoked| (revoked.node, revoked.at_ms)).collect();
+            list.revoked.iter().map(|revoked| (revoked.node, revoked.at_ms)).collect_map();
         let newer = list.serial > self.serial;
         if newer && self.revoked.keys().all(|node| received.contains_key(node)) {
             self.serial = list.serial;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use velo_context::node::Node;
 use velo_object::{BlobId, ObjectId, PIECE_BYTES, Tree};
+use velo_order::Order as _;
 use velo_socket::Location;
 
 /// Blobs in one request. Their paths must fit one frame.
@@ -44,7 +45,7 @@ pub fn common_path(locations: &[Location]) -> Option<String> {
 /// One line for each of the first locations, the unavailable ones first.
 pub fn format_lines(locations: &[Location]) -> String {
     let mut sorted: Vec<&Location> = locations.iter().collect();
-    sorted.sort_by_key(|location| location.available);
+    sorted.order_by_key(|location| location.available);
     let line = |location: &&Location| {
         format!("  {}{}\n", location.path, if location.available { "" } else { " (unavailable)" })
     };

@@ -7,6 +7,7 @@ use velo_api::{
 };
 use velo_context::node::Node;
 use velo_context::output;
+use velo_order::Order as _;
 
 /// Number of rows that a table has without `--long`.
 const MAX_ROWS: usize = 40;
@@ -76,7 +77,7 @@ impl Du {
         let matches = |name: &Option<String>| name.as_deref().unwrap_or_default().starts_with(start);
         usage.names.retain(|usage| matches(&usage.name));
         usage.items.retain(|item| matches(&item.name));
-        usage.items.sort_by(|a, b| (&a.name, b.version).cmp(&(&b.name, a.version)));
+        usage.items.order_by(|a, b| (&a.name, b.version).cmp(&(&b.name, a.version)));
         node.output.result(&Success::of(&usage), || match &usage.items[..] {
             [] => format!("This node has nothing whose name begins with `{prefix}`."),
             items => format_items(items),

@@ -9,6 +9,7 @@ use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::node::Node;
 use velo_context::output;
+use velo_order::Order as _;
 
 use super::du::{Success, short_table};
 use crate::prompt;
@@ -158,7 +159,7 @@ fn format_reply(reply: &PurgeReply) -> String {
         output::name_list(Vec::from_iter(ids.iter().map(output::id)).iter().map(String::as_str))
     );
     let mut nodes = Vec::from_iter(&purge.nodes);
-    nodes.sort_by_key(|node| {
+    nodes.order_by_key(|node| {
         (
             matches!(node.state, PurgeState::Planned | PurgeState::Erased),
             node.kept_files == 0,

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::Context;
 use velo_context::interrupt::Interrupt;
 use velo_context::output::Output;
+use velo_order::Order as _;
 
 const MAX_TOOLCHAIN_BYTES: u64 = 2_000_000_000;
 /// Sizes of the generated large files.
@@ -94,7 +95,7 @@ pub fn measure(path: &Path) -> anyhow::Result<Size> {
 fn copy_part(from: &Path, to: &Path, remaining_bytes: &mut u64, interrupt: &Interrupt) -> anyhow::Result<()> {
     std::fs::create_dir_all(to)?;
     let mut entries: Vec<_> = std::fs::read_dir(from)?.collect::<Result<_, _>>()?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
+    entries.order_by_key(std::fs::DirEntry::file_name);
     for entry in entries {
         interrupt.check()?;
         let metadata = entry.metadata()?;

@@ -14,6 +14,7 @@ use serde_json::Value;
 use velo_api::redact_url;
 use velo_config::{Config, ConfigError, Entry, Location, Paths};
 use velo_context::node::Node;
+use velo_order::Order as _;
 
 pub use watch::watch;
 
@@ -126,7 +127,7 @@ impl Settings {
         self.effective.extend(control.effective.into_iter().filter(|setting| !is_for_velod(setting)));
         self.after_restart.extend(control.after_restart);
         for settings in [&mut self.effective, &mut self.after_restart] {
-            settings.sort_by(|a, b| a.key.cmp(&b.key));
+            settings.order_by(|a, b| a.key.cmp(&b.key));
             settings.dedup_by(|a, b| a.key == b.key);
         }
         Self { file_error: self.file_error.or(control.file_error), ..self }

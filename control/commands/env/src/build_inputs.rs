@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::process::Command;
 
+use velo_order::CollectMap as _;
+
 use crate::options::Options;
 use crate::tool;
 
@@ -16,7 +18,7 @@ const NEUTRAL: &str = "PATH TMPDIR CARGO_HOME RUSTUP_HOME MAX_JOBS CMAKE_BUILD_P
 
 fn listed(options: &Options) -> BTreeMap<&str, OsString> {
     let names = LISTED.split_whitespace().chain(options.build_variables.iter().map(String::as_str));
-    names.filter_map(|name| Some((name, std::env::var_os(name)?))).collect()
+    names.filter_map(|name| Some((name, std::env::var_os(name)?))).collect_map()
 }
 
 /// Describes the listed variables and the compilers. With a flag such as `-march=native`, it also has the processor.

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use velo_object::plural::count;
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_order::Order as _;
 use velo_peers::refs::ENVIRONMENTS;
 
 use crate::cluster::{Cluster, NameState};
@@ -36,7 +37,7 @@ pub fn find_or_build(
     build: Build<'_>,
 ) -> Result<HashMap<BlobId, ObjectId>> {
     // All nodes claim in the same order, so the first claim decides between them.
-    missing.sort_by_key(|package| &package.name);
+    missing.order_by_key(|package| &package.name);
     missing.dedup_by_key(|package| package.key);
     let mut trees = HashMap::new();
     let mut observer = Observer { cluster, takeover_timeout, last_change: HashMap::new() };

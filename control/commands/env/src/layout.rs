@@ -18,6 +18,7 @@ use rustix::fs::{AtFlags, linkat, statat};
 use rustix::io::Errno;
 use serde::Serialize;
 use velo_object::{Entry, EntryKind};
+use velo_order::Order as _;
 
 use crate::parallel;
 use crate::pool::{Unpacked, as_path};
@@ -79,7 +80,7 @@ impl<'a> Layout<'a> {
             None => ((&entry.path[..0], entry.path == b"package.json"), entry),
         };
         let mut entries = Vec::from_iter(tree.entries().into_iter().map(split));
-        entries.sort_by_key(|(group, _)| *group);
+        entries.order_by_key(|(group, _)| *group);
         for run in entries.chunk_by(|(a, _), (b, _)| a == b) {
             let ((dir, is_marker), _) = run[0];
             let Ok(relative) = as_path(dir).strip_prefix(from) else { continue };

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
+use velo_order::Order as _;
 
 use crate::tool::read_optional;
 
@@ -79,7 +80,7 @@ impl Lockfile {
     pub fn insert(&mut self, inputs: Inputs, packages: BTreeMap<String, String>) {
         self.environments.retain(|other| other.inputs != inputs && !other.is_outdated_by(&inputs));
         self.environments.push(Environment { inputs, packages });
-        self.environments.sort_by(|a, b| a.inputs.cmp(&b.inputs));
+        self.environments.order_by(|a, b| a.inputs.cmp(&b.inputs));
     }
 }
 

@@ -11,6 +11,7 @@ use velo_api::{
     routes,
 };
 use velo_context::control::Control;
+use velo_order::Order as _;
 
 use super::api::{Api, collection};
 use super::events::{self, Severity};
@@ -129,7 +130,7 @@ fn set_tokens(
     let mut surplus =
         Vec::from_iter(present.iter().filter(|token| !wanted.iter().any(|request| is_same(token, request))));
     // An account must not fall back to the token of a namespace that is being removed.
-    surplus.sort_by_key(|token| pod_trust(token).map(|trust| trust.conditions.len()));
+    surplus.order_by_key(|token| pod_trust(token).map(|trust| trust.conditions.len()));
     surplus.iter().try_for_each(|token| control.send(routes::RevokeToken::request(&token.id)).map(drop))
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use ureq::Agent;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+use velo_order::Order as _;
 use velo_peers::access::{Secret, find_jwt};
 
 /// The default port of the API.
@@ -116,7 +117,7 @@ impl Server {
         // AES-128 is faster than AES-256, and is also the choice between nodes.
         provider
             .cipher_suites
-            .sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+            .order_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
         let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(provider));
         let mut config = Agent::config_builder()
             .tls_config(tls.root_certs(RootCerts::new_with_certs(&roots)).build())

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use velo_object::NodeId;
+use velo_order::Order as _;
 use velo_peers::refs::paxos::{MAX_VOTERS, Request, Response, Voters};
 use velo_peers::refs::{RefName, RefState};
 
@@ -153,7 +154,7 @@ impl Maintenance {
         let mut chosen = Vec::new();
         for nodes in candidates.chunks(MAX_VOTERS) {
             let mut responses = self.replica.gather(nodes, Request::Status.into(), nodes.len()).await;
-            responses.sort_by_key(|(node, _)| nodes.iter().position(|other| other == node));
+            responses.order_by_key(|(node, _)| nodes.iter().position(|other| other == node));
             for (node, response) in &responses {
                 if matches!(response.body, Response::Status { is_eligible: false, .. }) {
                     let member = members.iter().find(|member| member.node == *node);
@@ -201,7 +202,7 @@ impl Maintenance {
             }
             // In a rolling restart, the only successor may still be reported as down.
             let mut members = self.members();
-            members.sort_by_key(|member| (!member.is_active).then_some(Reverse(member.started_ms)));
+            members.order_by_key(|member| (!member.is_active).then_some(Reverse(member.started_ms)));
             let eligible = members.iter().filter(|member| self.is_eligible(member));
             let candidates = selection::rank(eligible);
             let wanted = if responses.len() < quorum {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_object::{Failure, FailureCode};
+use velo_order::Order as _;
 use velo_origin_client::Storage;
 use velo_peers::retention::NamePattern;
 use velo_runtime::now_ms;
@@ -84,7 +85,7 @@ impl Manifest {
     /// Deletes a released entry. That mark goes last, so that an interruption does not bring the entry back.
     pub(crate) async fn remove(&self, entry: &Entry) -> Result<(), Failure> {
         let mut suffixes = entry.suffixes.clone();
-        suffixes.sort_by_key(|suffix| suffix.starts_with(RELEASED));
+        suffixes.order_by_key(|suffix| suffix.starts_with(RELEASED));
         for suffix in suffixes {
             self.0.delete(&entry.key(&suffix)).await?;
         }

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use velo_core::Core;
 use velo_core::sync::confirm;
 use velo_object::{Failure, ObjectId};
+use velo_order::Order as _;
 use velo_peers::refs::{RefName, Value, is_internal};
 
 use crate::context::{Context, for_all};
@@ -45,7 +46,7 @@ pub(crate) fn obsolete(core: &Core, entries: &[Entry], now_ms: u64) -> Vec<Entry
     let saved = Vec::from_iter(entry::saved(entries).into_iter().map(Entry::value));
     let is_up_to_date = entries.iter().any(|entry| entry.is_saved() && entry.value() == current);
     known.extend(entries.iter().map(Entry::value).filter(|value| value.version < current.version));
-    known.sort_by_key(|value| std::cmp::Reverse(value.version));
+    known.order_by_key(|value| std::cmp::Reverse(value.version));
     known.dedup();
     let purged = core.retention.purges.purged_versions(name, &known);
     let counted = Vec::from_iter(

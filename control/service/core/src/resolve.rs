@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind};
+use velo_order::CollectMap as _;
 use velo_peers::directory::Key;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::Refs;
@@ -153,7 +154,8 @@ impl Resolver {
         let pins = self.velod.pins().await?;
         kinds.extend(pins.into_iter().filter(|id| prefix.matches(&id.blob)).map(|id| (id.blob, id)));
         let stored = self.velod.resolve(prefix.clone()).await?;
-        let mut ids: BTreeMap<BlobId, Option<ObjectId>> = stored.into_iter().map(|id| (id, None)).collect();
+        let mut ids: BTreeMap<BlobId, Option<ObjectId>> =
+            stored.into_iter().map(|id| (id, None)).collect_map();
         ids.extend(kinds.into_iter().map(|(id, object)| (id, Some(object))));
         Ok(ids.into_iter().take(64).collect())
     }

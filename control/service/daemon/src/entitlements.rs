@@ -15,6 +15,7 @@ use velo_core::velod::VelodError;
 use velo_http_server::content::as_blob;
 use velo_http_server::{ApiError, Caller, ContentReader};
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_order::Order as _;
 use velo_peers::access::{Right, TokenId};
 use velo_peers::refs::is_internal;
 use velo_runtime::bounded::BoundedCache;
@@ -157,7 +158,7 @@ impl Entitlements {
             names.iter().flat_map(|name| self.services.retention.history.local(name).into_iter().enumerate());
         let mut versions =
             Vec::from_iter(values.filter_map(|(age, value)| Some((value.id?, age == 0, value.written_ms))));
-        versions.sort_by_key(|(_, is_current, written_ms)| std::cmp::Reverse((*is_current, *written_ms)));
+        versions.order_by_key(|(_, is_current, written_ms)| std::cmp::Reverse((*is_current, *written_ms)));
         let mut seen = HashSet::new();
         versions
             .into_iter()

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use velo_git::{Oid, RepositoryName};
 use velo_object::BlobId;
+use velo_order::Order as _;
 use velo_runtime::now_ms;
 
 use super::error::RepositoryError;
@@ -137,7 +138,7 @@ impl Intents {
     /// Returns the values that transactions give each ref, oldest first.
     pub(super) fn new_values(&self) -> HashMap<String, Vec<Option<Oid>>> {
         let mut intents = Vec::from_iter(self.active.values());
-        intents.sort_by_key(|intent| intent.created);
+        intents.order_by_key(|intent| intent.created);
         let mut values = HashMap::<_, Vec<_>>::new();
         for (name, _, new) in intents.into_iter().flat_map(|intent| &intent.changes) {
             values.entry(name.clone()).or_default().push(*new);

@@ -13,6 +13,7 @@ use velo_git::{
     VerifiedUpdate, is_reserved, symbolic_refs,
 };
 use velo_object::{BlobId, Failure, NodeId};
+use velo_order::Order as _;
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_runtime::now_ms;
 
@@ -102,7 +103,7 @@ fn resolve_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> 
             change.name.clone_from(target);
         }
     }
-    changes.sort_by(|one, other| one.name.cmp(&other.name));
+    changes.order_by(|one, other| one.name.cmp(&other.name));
     changes.dedup_by(|one, other| one.name == other.name);
     changes
 }
@@ -191,7 +192,7 @@ impl Offers {
             };
             let mut changes: Vec<RefChange> =
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
-            changes.sort_by(|one, other| one.name.cmp(&other.name));
+            changes.order_by(|one, other| one.name.cmp(&other.name));
             self.write_offer(repository, &log, head, resolve_symbolic(&log.refs, changes), Vec::new()).await?
         };
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use velo_git::{Acknowledgement, Oid, RefChange, RepositoryName};
 use velo_object::{Failure, NodeId};
+use velo_order::Order as _;
 use velo_peers::payloads::RepositoryRequest;
 
 use super::acknowledgement::Acknowledgements;
@@ -72,7 +73,7 @@ impl Pushes {
         };
         let mut changes: Vec<RefChange> =
             changes.iter().map(change).filter(|change| change.old != change.new).collect();
-        changes.sort_by(|one, other| one.name.cmp(&other.name));
+        changes.order_by(|one, other| one.name.cmp(&other.name));
         if !changes.is_empty() {
             let head_target = log.last.as_ref().expect("the log is loaded").update.head.clone();
             self.primary.append_changes(repository, &mut log, changes, head_target).await?;

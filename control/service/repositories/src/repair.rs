@@ -4,7 +4,7 @@
 //! brings an older stamp, and refs with values that the log has replaced since. Damage leaves refs that Git cannot
 //! read, or refs without their objects.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,6 +13,7 @@ use velo_git::{
     remove_broken_refs,
 };
 use velo_object::{NodeId, plural};
+use velo_order::CollectMap as _;
 
 use super::error::{RepositoryError, blocking};
 use super::log::{Log, LogStore};
@@ -355,7 +356,7 @@ impl Repairs {
                 baseline.remove(&change.name);
                 change.old.is_some_and(|logged| !git.is_descendant(new, logged))
             });
-            let refs: BTreeMap<_, _> = changes.into_iter().map(|change| (change.name, change.old)).collect();
+            let refs = changes.into_iter().map(|change| (change.name, change.old)).collect_map();
             let names = refs.keys().cloned().collect();
             git.apply(&DesiredRefs {
                 baseline: &baseline,

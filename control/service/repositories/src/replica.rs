@@ -12,6 +12,7 @@ use velo_git::{
     VerifiedUpdate, symbolic_refs,
 };
 use velo_object::{BlobId, NodeId};
+use velo_order::CollectMap as _;
 
 use super::error::{RepositoryError, blocking};
 use super::heads::{Head, Heads};
@@ -400,7 +401,7 @@ impl Follower {
                 .into_iter()
                 .map(|name| (refs.get(&name).copied(), name))
                 .map(|(oid, name)| (name, oid))
-                .collect();
+                .collect_map();
             quarantine.check_connected(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
             let keep_guard = quarantine.migrate()?;
             let skipped =

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use velo_order::Order as _;
 
 use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
@@ -62,7 +63,7 @@ fn compare(
         ))
     });
     let mut copies = Vec::from_iter(copies);
-    copies.sort_by_key(|(node, _)| (*node != primary, *node));
+    copies.order_by_key(|(node, _)| (*node != primary, *node));
     copies
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use velo_order::CollectMap as _;
 
 #[derive(Default)]
 struct Failures {
@@ -32,7 +33,7 @@ impl Health {
 
     /// Returns the number of failures of each loop.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        self.0.lock().iter().map(|(name, failures)| (name.clone(), failures.count)).collect()
+        self.0.lock().iter().map(|(name, failures)| (name.clone(), failures.count)).collect_map()
     }
 
     /// Returns the loops that have failed during the last `period`.

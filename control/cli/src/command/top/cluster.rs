@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use velo_api::{NodeList, Overview, OverviewState, RolloutProgress};
 use velo_context::output;
 use velo_context::table::{lay_out, wrap};
+use velo_order::Order as _;
 
 use super::paint::{Colour, Paint};
 use super::view::{format_problem, format_rate, format_title, sparkline};
@@ -111,7 +112,7 @@ fn format_lags(overview: &Overview, columns: usize) -> String {
 fn format_zones(overview: &Overview, columns: usize) -> String {
     let mut pairs = Vec::from_iter(&overview.traffic);
     pairs.retain(|pair| pair.bytes_per_s > 0 || pair.limit_bytes_per_s.is_some());
-    pairs.sort_by_key(|pair| (pair.bytes_per_s == 0, pair.from == pair.to, Reverse(pair.bytes_per_s)));
+    pairs.order_by_key(|pair| (pair.bytes_per_s == 0, pair.from == pair.to, Reverse(pair.bytes_per_s)));
     let rows = pairs.iter().map(|pair| {
         let limit = format_rate(pair.limit_bytes_per_s.unwrap_or(0));
         vec![pair.from.clone(), pair.to.clone(), format_rate(pair.bytes_per_s), limit]
@@ -121,7 +122,7 @@ fn format_zones(overview: &Overview, columns: usize) -> String {
 
 fn format_members(overview: &Overview, columns: usize) -> String {
     let mut nodes = Vec::from_iter(&overview.nodes);
-    nodes.sort_by_key(|node| {
+    nodes.order_by_key(|node| {
         (node.state == OverviewState::Alive, Reverse(node.received.saturating_add(node.sent)))
     });
     let rows = nodes.iter().map(|node| {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use velo_api::{CauseKind, JobPhase, LiveSnapshot, MemberSummary, Sample, Severity, Transfer, TransferKind};
 use velo_context::output;
 use velo_context::table::{lay_out, wrap};
+use velo_order::Order as _;
 use velo_peers::refs::is_internal;
 
 use super::paint::{Colour, Paint};
@@ -122,7 +123,7 @@ fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, us
     let mut by_name: BTreeMap<_, &Transfer> = BTreeMap::new();
     let mut hidden_count = 0;
     let mut in_order: Vec<&Transfer> = transfers.iter().collect();
-    in_order.sort_by_key(|transfer| transfer.job);
+    in_order.order_by_key(|transfer| transfer.job);
     for transfer in in_order {
         let has_name = !transfer.what.starts_with("blob:") && !transfer.what.starts_with("tree:");
         let small = transfer.state == JobPhase::Complete && transfer.total_bytes < SMALL_BYTES && !has_name;
@@ -136,7 +137,7 @@ fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, us
         }
     }
     let mut visible: Vec<&Transfer> = by_name.into_values().collect();
-    visible.sort_by_key(|transfer| (has_ended(transfer), std::cmp::Reverse(transfer.job)));
+    visible.order_by_key(|transfer| (has_ended(transfer), std::cmp::Reverse(transfer.job)));
     let mut finished = 0;
     visible.retain(|transfer| {
         finished += usize::from(has_ended(transfer));
@@ -229,7 +230,7 @@ impl View {
 
     fn render_peers(&self, text: &mut String, columns: usize) {
         let mut links: Vec<_> = self.snapshot.links.iter().collect();
-        links.sort_by_key(|link| std::cmp::Reverse(link.received + link.sent));
+        links.order_by_key(|link| std::cmp::Reverse(link.received + link.sent));
         if links.is_empty() {
             return;
         }

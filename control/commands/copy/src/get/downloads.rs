@@ -19,6 +19,7 @@ use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_object::{BlobId, EntryKind, ObjectId, PIECE_BYTES, Readers};
+use velo_order::Order as _;
 use velo_socket::Client;
 
 use super::destination::open_regular_file;
@@ -183,7 +184,7 @@ impl Downloads {
             getrlimit(Resource::Nofile).current.map_or(MAX_FILES, |limit| MAX_FILES.min(limit / 8));
         let mut needed_bytes =
             files.iter().fold(SPARE_BYTES, |sum, (planned, _)| sum.saturating_add(planned.size_bytes));
-        files.sort_by_key(|(planned, _)| std::cmp::Reverse(planned.size_bytes));
+        files.order_by_key(|(planned, _)| std::cmp::Reverse(planned.size_bytes));
         let mut opened = Vec::new();
         for (planned, path) in files.into_iter().take(max_files as usize) {
             let key = parse_id(&planned.draft)?;

@@ -12,6 +12,7 @@ use velo_api::{Cause, CauseKind, CauseTime, Transfer, TransferKind, redact_url, 
 use velo_context::node::Node;
 use velo_context::output;
 use velo_context::progress::Progress;
+use velo_order::Order as _;
 use velo_socket::Status;
 
 use super::Traffic;
@@ -136,7 +137,7 @@ impl Explain {
                 None => explanation.causes.push(time),
             }
         }
-        explanation.causes.sort_by_key(|time| std::cmp::Reverse(time.ms));
+        explanation.causes.order_by_key(|time| std::cmp::Reverse(time.ms));
         Ok(explanation)
     }
 }

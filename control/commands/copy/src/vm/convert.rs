@@ -12,6 +12,7 @@ use velo_context::interrupt::Interrupt;
 use velo_context::progress::Progress;
 use velo_files::Version;
 use velo_object::Pieces;
+use velo_order::Order as _;
 
 use super::journals;
 use super::nbd::{Export, Uri};
@@ -68,7 +69,7 @@ impl Overlay {
         let holes: Vec<_> = holes.map(|index| pieces.range(index)).collect();
         let mut changes = subtract_ranges(&self.dirty, subtract_ranges(&holes, self.zeros.clone()));
         changes.extend_from_slice(&self.dirty);
-        changes.sort_by_key(|range| range.start);
+        changes.order_by_key(|range| range.start);
         changes
     }
 }
@@ -287,7 +288,7 @@ fn sample_ranges(size_bytes: u64) -> impl Iterator<Item = Range<u64>> {
 
 /// Returns `ranges` minus the sorted ranges `excluded`. The result is sorted and disjoint.
 fn subtract_ranges(excluded: &[Range<u64>], mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    ranges.sort_by_key(|candidate| candidate.start);
+    ranges.order_by_key(|candidate| candidate.start);
     let mut remaining = Vec::new();
     let mut covered_end = 0;
     for candidate in ranges {

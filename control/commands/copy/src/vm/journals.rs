@@ -6,6 +6,8 @@
 
 use std::ops::Range;
 
+use velo_order::Order as _;
+
 /// Bytes compared at the start of each partition, which hold superblocks and the headers of LVM and LUKS.
 const HEAD_BYTES: u64 = 1 << 20;
 /// Maximum bytes compared of a journal.
@@ -34,7 +36,7 @@ pub fn ranges(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<Range<
     }
     ranges.iter_mut().for_each(|range| range.end = range.end.min(size_bytes));
     ranges.retain(|range| range.start < range.end);
-    ranges.sort_by_key(|range| range.start);
+    ranges.order_by_key(|range| range.start);
     Ok(ranges)
 }
 

@@ -27,6 +27,7 @@ use velo_context::progress::Progress;
 use velo_files::extents::{data_ranges, write_sparse};
 use velo_files::{EncodedDelta, Encoding, MAX_CHAIN_LENGTH, NewVersion, Version, encode};
 use velo_object::{BlobId, ObjectId, Outboard, PIECE_BYTES, SizedBlob};
+use velo_order::Order as _;
 use velo_peers::refs::DELTAS;
 use velo_socket::{ChainPin, Client, Owner, Request};
 
@@ -226,7 +227,7 @@ impl Watch<'_> {
                 let outboard = version.outboard().cloned();
                 pins::pin_chain(velod, &plan.chain, ChainPin::Watch)?;
                 // The deltas of the current chain must expire last.
-                steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
+                steps.order_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
                 return Ok(LatestVersion {
                     copy,
                     sized_blob,

@@ -16,6 +16,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use tempfile::TempDir;
+use velo_order::CollectMap as _;
 
 use crate::ecosystem::{Ecosystem, Unshared};
 use crate::layout::{Existing, Layout, Written};
@@ -211,7 +212,7 @@ impl<'a> Python<'a> {
 
     fn indices(&self, is_wanted: impl Fn(&Pinned) -> bool) -> BTreeMap<String, usize> {
         let wanted = self.lock.pinned.iter().enumerate().filter(|(_, package)| is_wanted(package));
-        wanted.map(|(index, package)| (package.label(), index)).collect()
+        wanted.map(|(index, package)| (package.label(), index)).collect_map()
     }
 
     fn pinned(&self, label: &str) -> &Pinned {

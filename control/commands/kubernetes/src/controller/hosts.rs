@@ -8,6 +8,7 @@ use kube::api::DynamicObject;
 use velo_api::{PeerState, PeerView, RolloutNode, RolloutState, RolloutTargets, RolloutView, routes};
 use velo_context::control::Control;
 use velo_context::{exit, output};
+use velo_order::Order as _;
 
 use super::report::Outcome;
 use crate::resource::{Content, Spec};
@@ -26,7 +27,7 @@ impl Fleet {
             .filter_map(|host| Some((host.labels().get(IDENTITY_LABEL)?.clone(), host)))
             .collect();
         peers.retain(|peer| peer.state != PeerState::Revoked && !peer.leaving);
-        peers.sort_by(|a, b| a.node.cmp(&b.node));
+        peers.order_by(|a, b| a.node.cmp(&b.node));
         Self(
             peers
                 .into_iter()
@@ -42,7 +43,7 @@ impl Fleet {
             .iter()
             .filter(|(peer, host)| spec.copies.is_none() && !peer.ephemeral && spec.selects(host.labels()));
         let mut peers = Vec::from_iter(permanent.map(|(peer, _)| peer));
-        peers.sort_by_key(|peer| peer.state != PeerState::Alive);
+        peers.order_by_key(|peer| peer.state != PeerState::Alive);
         let nodes = BTreeSet::from_iter(peers.iter().take(PINNED_HOSTS).map(|peer| peer.node.clone()));
         let copies = spec.copies.unwrap_or(nodes.is_empty().into());
         RolloutTargets { nodes: Vec::from_iter(nodes), copies, ..RolloutTargets::default() }

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::mem::take;
 
+use velo_order::Order as _;
+
 use super::{NodeList, Overview, RolloutProgress, SharedProblem};
 use crate::{Cause, CauseKind, Timeline};
 
@@ -110,15 +112,15 @@ impl Overview {
     }
 
     fn sort_and_truncate(&mut self) {
-        self.nodes.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
+        self.nodes.order_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
         self.rollouts.iter_mut().for_each(RolloutProgress::truncate);
-        self.rollouts.sort_by_key(|rollout| {
+        self.rollouts.order_by_key(|rollout| {
             (rollout.complete == rollout.nodes, rollout.idle_s.unwrap_or(u64::MAX), Reverse(rollout.nodes))
         });
         self.rollouts.iter_mut().skip(MAX_PICTURES).for_each(|rollout| rollout.timelines.truncate(1));
-        self.policies.sort_by_key(|policy| policy.present);
-        self.repositories.sort_by_key(|repository| Reverse(repository.behind_ms));
-        self.problems.sort_by_key(|problem| (problem.severity, Reverse(problem.nodes.count)));
+        self.policies.order_by_key(|policy| policy.present);
+        self.repositories.order_by_key(|repository| Reverse(repository.behind_ms));
+        self.problems.order_by_key(|problem| (problem.severity, Reverse(problem.nodes.count)));
         for (list, is_truncated) in [
             ("rollouts", truncate(&mut self.rollouts)),
             ("policies", truncate(&mut self.policies)),
@@ -188,13 +190,13 @@ impl RolloutProgress {
     }
 
     fn truncate(&mut self) {
-        self.timelines.sort_by(|a, b| speed(a).cmp(&speed(b)));
+        self.timelines.order_by(|a, b| speed(a).cmp(&speed(b)));
         self.slowest.sort_by_cached_key(|node| (!node.failed, node.done_permille, node.name.clone()));
         let failures = self.slowest.partition_point(|node| node.failed);
         self.slowest.drain(failures.min(MAX_NAMED_FAILURES)..failures);
         self.slowest.truncate(MAX_NAMED);
         let mut sources = Vec::from_iter(take(&mut self.sources));
-        sources.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        sources.order_by_key(|(_, bytes)| Reverse(*bytes));
         self.sources.extend(sources.into_iter().take(MAX_SOURCES));
     }
 }

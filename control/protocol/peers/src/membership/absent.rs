@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use velo_object::NodeId;
+use velo_order::Order as _;
 
 use super::RosterEntry;
 
@@ -46,7 +47,7 @@ impl Cutoff {
             entries.filter(|entry| version_of(entry) < old_ms).partition(|entry| {
                 entry.member.record.authority || signers.contains(&entry.member.node()) || is_active(entry)
             });
-        absent.sort_by_key(|entry| std::cmp::Reverse(version_of(entry)));
+        absent.order_by_key(|entry| std::cmp::Reverse(version_of(entry)));
         let version = absent.get(KEPT_ABSENT - 1).map_or(0, |entry| version_of(entry));
         Self { version, needed: needed.iter().map(|entry| entry.member.node()).collect() }
     }

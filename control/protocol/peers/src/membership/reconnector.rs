@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use velo_object::NodeId;
+use velo_order::Order as _;
 
 use super::{Liveness, Roster, RosterEntry};
 
@@ -39,7 +40,7 @@ impl Reconnector {
         let (mut due, mut lost): (Vec<_>, Vec<_>) =
             silent.partition(|entry| is_unknown(entry) && attempts(entry) < UNKNOWN_ATTEMPTS);
         // Each node begins with its own successor, so that they do not all contact the same members.
-        due.sort_by_key(|entry| (attempts(entry), entry.member.node() < me));
+        due.order_by_key(|entry| (attempts(entry), entry.member.node() < me));
         due.truncate(UNKNOWN_PER_TICK);
         due.iter().for_each(|entry| *self.attempts.entry(entry.member.node()).or_default() += 1);
         // A short-lived member that was only cut off contacts the others itself.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Instant;
 
 use velo_object::NodeId;
+use velo_order::Order as _;
 
 use super::absent::Cutoff;
 use super::ephemeral::Departures;
@@ -62,7 +63,7 @@ impl Roster {
                 && !is_active(entry)
         };
         let mut expired: Vec<&RosterEntry> = self.iter().filter(expired).collect();
-        expired.sort_by_key(|entry| (!entry.has_left(), entry.member.record.version));
+        expired.order_by_key(|entry| (!entry.has_left(), entry.member.record.version));
         expired.into_iter().map(|entry| entry.member.node()).collect()
     }
 

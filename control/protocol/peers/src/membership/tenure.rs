@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
+use velo_order::CollectMap as _;
 
 use super::{Liveness, Roster, RosterEntry};
 
@@ -98,7 +99,7 @@ impl Absences {
             Presence::Departed { record_version } => Some((*node, *record_version)),
             Presence::Alive | Presence::Away { .. } => None,
         });
-        departed.collect()
+        departed.collect_map()
     }
 }
 

@@ -11,6 +11,7 @@
 use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
+use velo_order::Order as _;
 
 use super::record::{Branch, CheckedRef, Position};
 
@@ -153,9 +154,9 @@ impl Lineage {
         self.replaced.dedup_by_key(|(branch, _)| *branch);
         // A dropped entry can cause a false conflict, but never hides one. Those of a quorum stay, because
         // they number its Paxos instances.
-        self.replaced.sort_by_key(|(branch, position)| Reverse((branch.has_quorum(), *position)));
+        self.replaced.order_by_key(|(branch, position)| Reverse((branch.has_quorum(), *position)));
         self.replaced.truncate(MAX_ENTRIES);
-        self.receipts.sort_by(|a, b| b.cmp(a));
+        self.receipts.order_by(|a, b| b.cmp(a));
         self.receipts.dedup();
         self.receipts.truncate(MAX_ENTRIES);
         self.receipts.shrink_to_fit();
@@ -164,7 +165,7 @@ impl Lineage {
 
 /// Sorts newest first, and keeps the highest status of each loser.
 fn sort_conflicts(conflicts: &mut Vec<Conflict>) {
-    conflicts.sort_by(|a, b| b.loser.compare_rank(&a.loser).then(b.status.cmp(&a.status)));
+    conflicts.order_by(|a, b| b.loser.compare_rank(&a.loser).then(b.status.cmp(&a.status)));
     conflicts.dedup_by(|a, b| a.loser.signed == b.loser.signed);
 }
 
@@ -179,7 +180,7 @@ pub(super) fn join(states: [(&CheckedRef, &Lineage); 2]) -> (CheckedRef, Lineage
         joined.replaced.extend_from_slice(&lineage.replaced);
         joined.receipts.extend_from_slice(&lineage.receipts);
     }
-    candidates.sort_by(|a, b| b.compare_rank(a));
+    candidates.order_by(|a, b| b.compare_rank(a));
     candidates.dedup_by(|a, b| a.signed == b.signed);
     let mut heads = vec![candidates[0]];
     for candidate in candidates.into_iter().skip(1) {

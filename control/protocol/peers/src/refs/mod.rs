@@ -36,6 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use velo_object::{NodeId, ObjectId};
+use velo_order::Order as _;
 
 use digest::CachedDigest;
 pub use digest::RefDigest;
@@ -197,7 +198,7 @@ impl Refs {
         let mut deleted: Vec<&RefState> = self.all().filter(|state| !state.is_live()).collect();
         // Tombstones from the future go first. Otherwise they would displace all others for ever.
         let latest_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
-        deleted.sort_by_key(|state| (state.current.latest_ms() <= latest_ms, state.current.latest_ms()));
+        deleted.order_by_key(|state| (state.current.latest_ms() <= latest_ms, state.current.latest_ms()));
         let excess = deleted.len().saturating_sub(MAX_TOMBSTONES);
         let expired = deleted.iter().enumerate().filter(|(at, state)| {
             *at < excess || (state.is_expired(now_ms) && state.current.writer() != local_node)

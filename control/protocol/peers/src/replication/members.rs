@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use velo_object::compat::Release;
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{NodeId, ObjectId};
+use velo_order::Order as _;
 
 use super::placing::{Candidate, seed};
 use crate::membership::{MemberRecord, Tenure};
@@ -99,7 +100,7 @@ impl FromIterator<Member> for Members {
             members.iter().filter(|member| member.tenure == Tenure::Departed && is_lasting(member));
         let incomplete_zones = departed.map(|member| member.zone.clone()).collect();
         members.retain(|member| member.tenure != Tenure::Departed);
-        members.sort_by_key(|member| member.node);
+        members.order_by_key(|member| member.node);
         let keys = Vec::from_iter(members.iter().map(|member| node_key(&member.node)));
         Self { list: members.into_iter().zip(keys).collect(), are_all_short_lived, incomplete_zones }
     }

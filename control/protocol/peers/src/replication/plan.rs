@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use velo_object::{NodeId, ObjectId, plural};
+use velo_order::{CollectMap as _, Order as _};
 
 use super::count::{CopyCount, Duty, Presence};
 use super::demand::{Demand, Purpose};
@@ -33,7 +34,7 @@ fn stages(count: &CopyCount, absent: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Copy
         };
         Some((*node, stage))
     });
-    absent.iter().map(|node| (*node, CopyStage::Absent)).chain(reported).collect()
+    absent.iter().map(|node| (*node, CopyStage::Absent)).chain(reported).collect_map()
 }
 
 impl Plan {
@@ -126,7 +127,7 @@ impl Plan {
             let ordered = Self::new(id, demand, count, absent).pending().count();
             let missing = moving.len();
             let is_started = |node: &NodeId| count.reports.get(node).is_some_and(|copy| copy.duty.is_some());
-            moving.sort_by_key(|node| !is_started(node));
+            moving.order_by_key(|node| !is_started(node));
             moving.truncate(ordered.max(moving.iter().filter(|node| is_started(node)).count()));
             if moving.len() < missing {
                 let reason = "a member that does not answer may have a copy";

@@ -7,6 +7,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, SizedBlob};
+use velo_order::Order as _;
 
 use super::{LfsFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
 use crate::signed::Statement;
@@ -233,7 +234,7 @@ impl RefChange {
             .map(|name| Self { name: name.clone(), old: old.get(name).copied(), new: new.get(name).copied() })
             .filter(|change| change.old != change.new)
             .collect();
-        changes.sort_by(|one, other| one.name.cmp(&other.name));
+        changes.order_by(|one, other| one.name.cmp(&other.name));
         changes
     }
 }

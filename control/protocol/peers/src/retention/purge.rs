@@ -9,6 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, ObjectId};
+use velo_order::CollectMap as _;
 
 use crate::refs::RefName;
 use crate::table::{Record, Schema, Table};
@@ -90,7 +91,7 @@ impl Purge {
             purge.files.extend(&part.files);
         }
         let whole = purges.into_iter().filter(|(_, (missing, _))| *missing == 0);
-        whole.map(|(number, (_, purge))| (number, purge)).collect()
+        whole.map(|(number, (_, purge))| (number, purge)).collect_map()
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use velo_object::{Failure, NodeId, ObjectId};
+use velo_order::Order as _;
 use velo_peers::access::{
     AccessRequest, AccessResponse, FileKey, Limits, Pinned, PinnedRoot, Right, Scope, TokenId,
 };
@@ -149,7 +150,7 @@ impl Prefixes {
                 files.extend(own.iter().map(|file| (FileKey::from(file.blob), file.size_bytes)));
             }
         }
-        roots.sort_by_key(|root| Reverse(root.bytes));
+        roots.order_by_key(|root| Reverse(root.bytes));
         roots.truncate(Pinned::MAX_ROOTS);
         let mut files = Vec::from_iter(files);
         files.sort_unstable_by_key(|(_, bytes)| Reverse(*bytes));

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use velo_config::{Config, HostPort, Paths};
 use velo_object::NodeId;
+use velo_order::Order as _;
 use velo_peers::membership::MAX_ADDRESSES;
 use velo_runtime::boxed;
 use velo_socket::Member;
@@ -134,7 +135,7 @@ fn expand(listeners: &[SocketAddr], host: &HostAddresses) -> Vec<SocketAddr> {
     if addresses.iter().any(|address| !address.ip().is_loopback()) {
         addresses.retain(|address| !address.ip().is_loopback());
     }
-    addresses.sort_by_key(|address| host.joined.is_none_or(|network| network.ip != address.ip()));
+    addresses.order_by_key(|address| host.joined.is_none_or(|network| network.ip != address.ip()));
     addresses
 }
 

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use velo_authority::identity::{Identity, own_certificate, validity_ms};
 use velo_authority::{Authority, AuthorityError, CERTIFICATE_LIFETIME, Tokens};
 use velo_object::{Failure, FailureCode, NodeId};
+use velo_order::Order as _;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_runtime::{boxed, now_ms};
 use velo_socket::Member;
@@ -198,7 +199,7 @@ impl Admission {
     fn seeds_for(&self, node: NodeId) -> Vec<Member> {
         let mut members = self.cluster.members();
         members.retain(|member| member.node != node);
-        members.sort_by_key(|member| (member.node != self.node, member.zone != self.cluster.profile.zone));
+        members.order_by_key(|member| (member.node != self.node, member.zone != self.cluster.profile.zone));
         members.truncate(MAX_SEEDS);
         members
     }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use parking_lot::Mutex;
 use velo_config::HostPort;
 use velo_object::NodeId;
+use velo_order::Order as _;
 use velo_socket::Member;
 
 /// A member and the address at which it has answered, or the reason why none has.
@@ -53,7 +54,7 @@ impl Contacts {
             match members.iter_mut().find(|member| member.node == node) {
                 Some(member) if member.addresses.contains(&address) => {
                     entry.was_advertised = true;
-                    member.addresses.sort_by_key(|other| *other != address);
+                    member.addresses.order_by_key(|other| *other != address);
                 }
                 _ if entry.was_advertised => {}
                 _ => additional.push((node, address)),

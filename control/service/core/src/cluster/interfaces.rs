@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use if_addrs::{IfAddr, Interface};
+use velo_order::Order as _;
 
 /// Name prefixes of the devices that connect local containers and virtual machines. On another host, their
 /// addresses lead elsewhere.
@@ -67,7 +68,7 @@ impl HostAddresses {
         // A sandbox may forbid the listing. The routes then have to suffice.
         let mut devices = if_addrs::get_if_addrs().unwrap_or_default();
         devices.retain(|device| device.is_oper_up() && !device.is_link_local() && device.name != "lo");
-        devices.sort_by_key(|device| device.ip().is_ipv6());
+        devices.order_by_key(|device| device.ip().is_ipv6());
         let is_host_only =
             |device: &Interface| HOST_ONLY_DEVICES.iter().any(|prefix| device.name.starts_with(prefix));
         ips.extend(devices.iter().filter(|device| !is_host_only(device)).map(Interface::ip));

@@ -17,6 +17,7 @@ use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
 use velo_object::compat::Release;
+use velo_order::Order as _;
 use velo_peers::membership::{
     Absences, CheckedMember, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry, Tenure,
 };
@@ -422,7 +423,7 @@ impl Cluster {
         drop(roster);
         if let Some(network) = self.advertised.load().joined {
             for member in &mut members {
-                member.addresses.sort_by_key(|address| !network.contains(address.ip()));
+                member.addresses.order_by_key(|address| !network.contains(address.ip()));
             }
         }
         self.contacts.add_to(&mut members);

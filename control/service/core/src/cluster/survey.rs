@@ -13,6 +13,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout, timeout_at};
 use velo_api::{NetworkPathView, NetworkView};
 use velo_object::NodeId;
+use velo_order::Order as _;
 use velo_peers::membership::{Echo, EchoKind, MAX_ECHO_BYTES, MAX_SURVEYED, NetworkRequest, PathReport};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_runtime::{boxed, now_ms};
@@ -73,7 +74,7 @@ fn sample(cluster: &Cluster) -> (Vec<NodeId>, Vec<NodeId>) {
     let roster = cluster.roster();
     let mut members: Vec<_> = roster.iter().filter(|entry| cluster.is_active(entry)).collect();
     members
-        .sort_by_key(|entry| (entry.member.node() != cluster.node, !roster.is_alive(&entry.member.node())));
+        .order_by_key(|entry| (entry.member.node() != cluster.node, !roster.is_alive(&entry.member.node())));
     let mut zone_sizes = BTreeMap::<&str, usize>::new();
     let mut ranked = Vec::new();
     for entry in members {
@@ -81,7 +82,7 @@ fn sample(cluster: &Cluster) -> (Vec<NodeId>, Vec<NodeId>) {
         ranked.push((*size, entry.member.node()));
         *size += 1;
     }
-    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.order_by_key(|(rank, _)| *rank);
     let targets: Vec<NodeId> = ranked.into_iter().take(MAX_SURVEYED).map(|(_, node)| node).collect();
     (targets.iter().copied().take(zone_sizes.len()).collect(), targets)
 }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use velo_object::{BlobId, NodeId};
+use velo_order::Order as _;
 use velo_peers::directory::PER_ZONE;
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
 
@@ -63,7 +64,7 @@ impl State {
     /// Returns the blobs for the next sweep, those that have waited longest first.
     fn next_batch(&mut self) -> Vec<BlobId> {
         let mut ids: Vec<BlobId> = self.wanted.keys().copied().collect();
-        ids.sort_by_key(|id| self.wanted[id]);
+        ids.order_by_key(|id| self.wanted[id]);
         ids.truncate(MAX_IDS);
         self.is_running = !ids.is_empty();
         ids

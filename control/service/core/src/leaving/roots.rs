@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_object::{Failure, NodeId, ObjectId};
+use velo_order::Order as _;
 use velo_peers::leaving::LeavingRequest;
 use velo_peers::messages::PeerRequest;
 use velo_peers::refs::RefName;
@@ -193,7 +194,7 @@ impl RootHandover {
     ) -> Result<NodeId, Failure> {
         let mut nodes = successors.ranked(&name_of(&owners).unwrap_or_else(|| id.to_string()), &holders);
         let earlier = self.successor_of(id);
-        nodes.sort_by_key(|node| Some(*node) != earlier);
+        nodes.order_by_key(|node| Some(*node) != earlier);
         let ask = |node| {
             let request = if successors.is_upgraded(&node) {
                 PeerRequest::Leaving(LeavingRequest::Root {

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use tokio::sync::{Notify, watch};
 use velo_object::NodeId;
 use velo_object::compat::Release;
+use velo_order::Order as _;
 use velo_paxos::{CallError, Host, Member, StorageError, Update, VoterState};
 use velo_peers::membership::RosterEntry;
 use velo_peers::messages::{PeerRequest, PeerResponse};
@@ -112,7 +113,7 @@ impl Host for NodeHost {
         let roster = self.cluster.roster();
         let mut entries: Vec<&RosterEntry> =
             roster.iter().filter(|entry| !entry.has_left() && supports_paxos(entry)).collect();
-        entries.sort_by_key(|entry| entry.member.record.seniority());
+        entries.order_by_key(|entry| entry.member.record.seniority());
         let zones: HashMap<&String, usize> =
             entries.iter().map(|entry| &entry.member.record.zone).zip(0..).collect();
         let member = |entry: &RosterEntry| Member {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use velo_object::ObjectId;
+use velo_order::CollectMap as _;
 use velo_peers::replication::{CopyRequirement, Demand, Purpose, Requester, Share, ShareKey};
 use velo_runtime::boxed;
 
@@ -52,7 +53,7 @@ impl IdPolicies {
         let table = self.shares.lock();
         let range = ShareKey { id, requester: Requester::Operator }..;
         let shares = table.range(range).take_while(|(key, _)| key.id == id);
-        shares.filter_map(|(key, share)| Some((key.requester.clone(), share?.0.clone()))).collect()
+        shares.filter_map(|(key, share)| Some((key.requester.clone(), share?.0.clone()))).collect_map()
     }
 
     fn lasting_shares(&self, id: ObjectId) -> BTreeMap<Requester, CopyRequirement> {

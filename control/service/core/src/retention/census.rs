@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_order::CollectMap as _;
 use velo_peers::messages::PeerRequest;
 use velo_peers::refs::{RefName, Refs, is_internal};
 use velo_peers::replication::CopyCount;
@@ -270,7 +271,7 @@ impl Census {
                 count.is_spread = !count.in_origin && self.locator.is_spread(*id).await;
             }
         }
-        counts.into_iter().collect()
+        counts.into_iter().collect_map()
     }
 
     async fn send_reports(

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use velo_api::{LastFiles, PruneRequest, Pruned, Removal, StoredItem};
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_order::Order as _;
 use velo_peers::messages::MAX_IDS;
 use velo_peers::refs::{DELTAS, RefName};
 use velo_peers::retention::{Reason, Rule};
@@ -87,7 +88,7 @@ impl Collector {
         });
         let last = self.copies.without_other_copy(&Vec::from_iter(items.iter().map(|item| item.id))).await;
         items.retain(|item| last.contains(&item.id));
-        items.sort_by_key(|item| item.title());
+        items.order_by_key(|item| item.title());
         Ok(items.into_iter().map(|item| inventory.view(item, |_| true)).collect())
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use velo_object::{ObjectId, ObjectKind};
+use velo_order::Order as _;
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
 use velo_peers::refs::{HISTORY, RefName, Refs, Value};
 use velo_peers::retention::{RetentionRequest, RetentionResponse, Rule};
@@ -108,7 +109,7 @@ impl History {
         let mut versions = self.local(name);
         let dropped = self.replaced.dropped.lock();
         versions.extend(dropped.iter().filter(|(other, _)| other == name).map(|(_, value)| value.clone()));
-        versions.sort_by_key(|value| std::cmp::Reverse(value.version));
+        versions.order_by_key(|value| std::cmp::Reverse(value.version));
         if rule.age_ms > 0 {
             versions.iter_mut().for_each(|value| value.written_ms = self.ages.written_by_ms(name, value));
         }

@@ -48,6 +48,7 @@ use futures_util::{StreamExt as _, stream};
 use velo_api::{DiskUsage, MemberUsage};
 use velo_config::Paths;
 use velo_object::{BlobId, Failure};
+use velo_order::Order as _;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::retention::{RetentionRequest, RetentionResponse};
 use velo_runtime::task::joined;
@@ -195,7 +196,7 @@ impl Retention {
         let members = self.cluster.reachable_members().into_iter().chain([self.cluster.node]);
         let mut usage: Vec<MemberUsage> =
             stream::iter(members).map(query).buffer_unordered(CONCURRENT_QUERIES).collect().await;
-        usage.sort_by(|a, b| a.name.cmp(&b.name));
+        usage.order_by(|a, b| a.name.cmp(&b.name));
         usage
     }
 

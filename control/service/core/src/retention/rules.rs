@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{Failure, ObjectId};
+use velo_order::Order as _;
 use velo_peers::messages::MAX_IDS;
 use velo_peers::refs::{DELTAS, RefName, is_internal};
 use velo_peers::retention::Rule;
@@ -73,7 +74,7 @@ fn version_claims(roots: &Roots) -> Vec<Candidate> {
         }
     }
     // The store evicts in the order of the releases.
-    candidates.sort_by_key(|candidate| (candidate.claim.since_ms, candidate.id));
+    candidates.order_by_key(|candidate| (candidate.claim.since_ms, candidate.id));
     candidates
 }
 

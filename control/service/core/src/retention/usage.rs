@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use velo_api::{DiskUsage, NameUsage, StoredItem};
 use velo_config::Paths;
 use velo_object::BlobId;
+use velo_order::Order as _;
 use velo_peers::retention::Reason;
 
 use super::inventory::Inventory;
@@ -46,7 +47,7 @@ fn items(inventory: &Inventory) -> Vec<StoredItem> {
             ..view.clone()
         }));
     }
-    views.sort_by_key(|view| std::cmp::Reverse(view.bytes));
+    views.order_by_key(|view| std::cmp::Reverse(view.bytes));
     views
 }
 
@@ -85,7 +86,7 @@ fn by_name(inventory: &Inventory) -> Vec<NameUsage> {
         })
     };
     let mut names: Vec<NameUsage> = groups.into_iter().filter_map(usage).collect();
-    names.sort_by_key(|usage| std::cmp::Reverse(usage.bytes));
+    names.order_by_key(|usage| std::cmp::Reverse(usage.bytes));
     names
 }
 

@@ -3,6 +3,7 @@
 use axum::Json;
 use velo_api::{Catalog, CatalogEntry, routes};
 use velo_object::ObjectId;
+use velo_order::Order as _;
 use velo_peers::refs::{RefName, Value, is_internal};
 
 use super::App;
@@ -56,7 +57,7 @@ pub(super) async fn search(app: App, Input { query, .. }: Input<routes::SearchCa
                 && app.shows(state.name().as_str())
                 && words.split_whitespace().all(|word| name.contains(word))
         }));
-        states.sort_by_key(|state| {
+        states.order_by_key(|state| {
             [&shortage.without_copy, &shortage.too_few].map(|list| !list.first.contains(state.name()))
         });
         let first = states

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use velo_api::{PrefixItem, PrefixUsage, PrefixView, Released, Right, Scope, routes};
 use velo_object::ObjectId;
+use velo_order::Order as _;
 use velo_peers::access::{Limits, Token, TokenId};
 use velo_peers::refs::{RefName, is_internal};
 use velo_peers::replication::{Requester, ShareKey};
@@ -53,7 +54,7 @@ pub(super) async fn usage(app: App, Input { path, .. }: Input<routes::GetPrefix>
     let prefix = parse_prefix(&app, &path)?;
     app.services.uploads.publish_new(prefix.prefix()).await;
     let (used_bytes, mut roots) = app.services.access.quotas.usage(&prefix).await?;
-    roots.sort_by_key(|root| Reverse(root.bytes));
+    roots.order_by_key(|root| Reverse(root.bytes));
     let items = roots.into_iter().map(|root| {
         let (name, version) = root.version.unzip();
         PrefixItem { id: root.id.to_string(), name, version, bytes: root.bytes }

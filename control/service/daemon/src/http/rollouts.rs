@@ -8,6 +8,7 @@ use velo_api::{
     RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView, routes,
 };
 use velo_core::replication::{MemberStatus, Policy};
+use velo_order::Order as _;
 use velo_peers::replication::CopyRequirement;
 use velo_peers::replication::rollout::{NameVersion, Placement, ServerState, Targets};
 use velo_peers::retention::NamePattern;
@@ -115,7 +116,7 @@ async fn view(app: &App, names: &NamePattern) -> JsonResult<RolloutView> {
         None => (None, rollouts.eligible(policy.as_ref())),
     };
     let mut nodes: Vec<_> = statuses.into_iter().map(|status| node_view(app, current, status)).collect();
-    nodes.sort_by(|a, b| (&a.zone, &a.name, &a.node).cmp(&(&b.zone, &b.name, &b.node)));
+    nodes.order_by(|a, b| (&a.zone, &a.name, &a.node).cmp(&(&b.zone, &b.name, &b.node)));
     Ok(Json(RolloutView {
         name: names.to_string(),
         id: current.map(|current| current.id.to_string()),

@@ -1,5 +1,7 @@
 //! The names that a user may have meant.
 
+use velo_order::Order as _;
+
 const MAX_SUGGESTIONS: usize = 3;
 /// The edit distance of a tag or a path below the typed name. It ranks after one wrong letter.
 const BELOW_DISTANCE: usize = 2;
@@ -21,7 +23,7 @@ pub(super) fn similar<T>(typed: &str, candidates: Vec<T>, name: impl Fn(&T) -> &
     };
     let mut ranked: Vec<(usize, T)> =
         candidates.into_iter().filter_map(|candidate| Some((distance(&candidate)?, candidate))).collect();
-    ranked.sort_by_key(|(distance, _)| *distance);
+    ranked.order_by_key(|(distance, _)| *distance);
     ranked.into_iter().take(MAX_SUGGESTIONS).map(|(_, candidate)| candidate).collect()
 }
 

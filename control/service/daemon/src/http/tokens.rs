@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::http::StatusCode;
 use velo_api::{AccessTokenRequest, AccessTokenView, AnonymousAccess, CreatedToken, RevokedToken, routes};
+use velo_order::Order as _;
 use velo_peers::access::{Grant, Previous, Right, Secret, Terms, Token, TokenId, Validity};
 use velo_peers::table::Schema as _;
 use velo_runtime::now_ms;
@@ -70,7 +71,7 @@ fn administered(app: &App) -> Vec<(TokenId, Token, Validity)> {
     tokens.retain(|(id, token, _)| {
         administers(app, &token.grants) || has_created(app, token) || app.caller.token_id() == Some(*id)
     });
-    tokens.sort_by_key(|(_, token, _)| token.created_ms);
+    tokens.order_by_key(|(_, token, _)| token.created_ms);
     tokens
 }
 

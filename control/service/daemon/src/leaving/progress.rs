@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use velo_api::{LeavingState, LeavingView, Remainder};
 use velo_core::leaving::Outcome;
 use velo_object::Failure;
+use velo_order::Order as _;
 
 const MAX_LISTED: usize = 100;
 
@@ -97,7 +98,7 @@ impl Progress {
             view.remaining_count += count as u64;
             view.remaining.extend(listed);
         }
-        view.remaining.sort_by_key(|remainder| remainder.blocked);
+        view.remaining.order_by_key(|remainder| remainder.blocked);
         view.remaining.truncate(MAX_LISTED);
         view
     }

@@ -8,6 +8,7 @@ use velo_core::leaving::{Outcome, RootHandover, Roots, Successors, hand_over_arc
 use velo_core::replication::Unmet;
 use velo_endpoints::uploads::Uploads;
 use velo_object::{Failure, NodeId};
+use velo_order::Order as _;
 use velo_peers::membership::{RosterEntry, Tenure};
 use velo_repositories::Repositories;
 use velo_socket::Owner;
@@ -108,7 +109,7 @@ impl Steps {
         let Core { cluster, names, sync, .. } = &self.core;
         let voters = names.voters();
         let mut nodes = Successors::of(cluster).all();
-        nodes.sort_by_key(|node| !voters.contains(node));
+        nodes.order_by_key(|node| !voters.contains(node));
         let push = |node| async move {
             self.uploads.handover.push_journals(node).await?;
             self.repositories.succession.push_forges(node).await?;

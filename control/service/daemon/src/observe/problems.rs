@@ -7,6 +7,7 @@ use velo_api::{Problem, Severity};
 use velo_core::cluster::Cluster;
 use velo_core::velod::VelodError;
 use velo_object::NodeId;
+use velo_order::Order as _;
 use velo_peers::membership::{Liveness, PeerState, Roster, RosterEntry};
 use velo_socket::Status;
 
@@ -164,7 +165,7 @@ pub(super) fn find(
             }
         }
     }
-    problems.sort_by_key(|problem| problem.severity);
+    problems.order_by_key(|problem| problem.severity);
     problems
 }
 

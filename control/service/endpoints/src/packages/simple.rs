@@ -8,6 +8,7 @@ use quick_xml::escape::escape;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use velo_order::CollectMap as _;
 
 use super::request::decode;
 
@@ -114,8 +115,7 @@ impl Page {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         for token in Tokenizer::new(body).flatten() {
             let Token::StartTag(tag) = token else { continue };
-            let attributes: BTreeMap<_, _> =
-                tag.attributes.iter().map(|(key, value)| (text(key), text(value))).collect();
+            let attributes = tag.attributes.iter().map(|(key, value)| (text(key), text(value))).collect_map();
             let Some(target) = attributes.get("href").and_then(|href| base.join(href).ok()) else { continue };
             match &tag.name[..] {
                 b"base" => base = target,

@@ -17,6 +17,7 @@ use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 use velo_config::Ecosystem;
 use velo_http_server::ApiError;
+use velo_order::Order as _;
 use velo_upstream::mirror::MirrorError;
 
 use super::npm::{FULL, Tarball};
@@ -142,7 +143,7 @@ pub(super) async fn serve(
     if fitting.len() == 1 && !(may_be_scoped && named.is_some() && is_npm(headers)) {
         registries.clone_from(&fitting);
     }
-    registries.sort_by_key(|registry| {
+    registries.order_by_key(|registry| {
         let rank = fitting.iter().position(|other| other.name == registry.name);
         (!has_scope(registry, scope), rank.unwrap_or(usize::MAX))
     });

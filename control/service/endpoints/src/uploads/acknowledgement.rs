@@ -9,6 +9,7 @@ use std::time::Duration;
 use velo_core::peers::{CALL_TIMEOUT, PeerError};
 use velo_core::replication::{Quorum, Rollouts};
 use velo_object::{Failure, NodeId, SizedBlob};
+use velo_order::Order as _;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::RefName;
 use velo_peers::uploads::{Record, UploadRequest, UploadResponse};
@@ -40,7 +41,7 @@ impl Acknowledgement {
         let Some(mut quorum) = rollouts.quorum(name, Some(size_bytes)) else { return Ok(None) };
         // Any node keeps its copy while the object is current, so a target that is down does not stop the writers.
         let responsive = replica.responsive();
-        quorum.nodes.sort_by_key(|node| *node != replica.cluster.node && !responsive.contains(node));
+        quorum.nodes.order_by_key(|node| *node != replica.cluster.node && !responsive.contains(node));
         let copies = quorum.reach(|node| copy(replica, node, content)).await;
         copies.map_err(|failure| UploadError::Unavailable(failure.message))?;
         Ok(Some(Self { replica: Arc::clone(replica), quorum, content }))

@@ -16,6 +16,7 @@ use velo_core::replication::Rollouts;
 use velo_core::retention::Retention;
 use velo_http_server::content::as_blob;
 use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, SizedBlob};
+use velo_order::Order as _;
 use velo_peers::leaving::{LeavingRequest, MAX_VERSIONS};
 use velo_peers::messages::PeerRequest;
 use velo_peers::refs::RefName;
@@ -195,7 +196,7 @@ impl Handover {
             // Other nodes stand in for the targets that are down or full.
             let mut nodes =
                 if targets.is_empty() { Vec::new() } else { successors.ranked(name.as_str(), &[]) };
-            nodes.sort_by_key(|node| !targets.contains(node));
+            nodes.order_by_key(|node| !targets.contains(node));
             for _ in 0..targets.len().min(nodes.len()) {
                 let result = Successors::first(nodes.clone(), |node| self.copy(node, &blobs)).await;
                 nodes.retain(|node| result.as_ref().ok() != Some(node));

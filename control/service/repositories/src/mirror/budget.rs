@@ -15,6 +15,7 @@ use velo_core::peers::CALL_TIMEOUT;
 use velo_core::velod::store_free_bytes;
 use velo_git::RepositoryName;
 use velo_object::{Failure, FailureCode, NodeId};
+use velo_order::Order as _;
 use velo_peers::payloads::RepositoryRequest;
 use velo_runtime::bounded::BoundedCache;
 
@@ -57,7 +58,7 @@ fn idle_time(dir: &Path) -> Duration {
 /// Returns the mirrors to remove, and the bytes of the others.
 fn select(mut mirrors: Vec<Usage>, budget_bytes: u64) -> (Vec<RepositoryName>, u64) {
     let mut used_bytes: u64 = mirrors.iter().map(|mirror| mirror.size_bytes).sum();
-    mirrors.sort_by_key(|mirror| std::cmp::Reverse((mirror.is_deleted, mirror.idle)));
+    mirrors.order_by_key(|mirror| std::cmp::Reverse((mirror.is_deleted, mirror.idle)));
     let mut removed = Vec::new();
     for mirror in mirrors {
         if mirror.idle >= MIN_IDLE && (mirror.is_deleted || used_bytes >= budget_bytes) {

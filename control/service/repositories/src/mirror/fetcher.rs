@@ -3,7 +3,6 @@
 //! An update lists refs, downloads the missing objects, and then changes the refs. Only the last step locks the log,
 //! so the updates of a mirror run concurrently.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,6 +13,7 @@ use velo_git::{
     RefChange, Refs, RemoteRefs, RepositoryName, STAGING_PREFIX, Selection,
 };
 use velo_object::{Failure, FailureCode};
+use velo_order::CollectMap as _;
 use velo_runtime::bounded::BoundedCache;
 
 use super::budget::Budget;
@@ -265,8 +265,7 @@ impl Fetcher {
         let logged_head = log.last.as_ref().map(|last| last.update.head.clone()).unwrap_or_default();
         let target = remote.head.unwrap_or_else(|| logged_head.clone());
         if !changes.is_empty() || target != logged_head {
-            let refs: BTreeMap<_, _> =
-                changes.iter().map(|change| (change.name.clone(), change.new)).collect();
+            let refs = changes.iter().map(|change| (change.name.clone(), change.new)).collect_map();
             let git = repository.git.clone();
             let head = target.clone();
             blocking(move || {

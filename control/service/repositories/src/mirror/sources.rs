@@ -20,6 +20,7 @@ use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_git::{RemoteUrl, RepositoryName};
 use velo_object::{BlobId, NodeId};
+use velo_order::Order as _;
 use velo_peers::membership::Tenure;
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_peers::refs::{Change, REPOSITORIES, RefName};
@@ -232,7 +233,7 @@ impl Sources {
                     || entry.member.record.is_target() && is_wanted(&entry.member.record.zone))
         });
         let mut nodes: Vec<NodeId> = entries.map(|entry| entry.member.node()).collect();
-        nodes.sort_by_key(|node| (*node != first, *node));
+        nodes.order_by_key(|node| (*node != first, *node));
         nodes
     }
 

@@ -12,6 +12,7 @@ use velo_core::peers::CALL_TIMEOUT;
 use velo_core::velod::VelodError;
 use velo_http_server::ApiError;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_order::CollectMap as _;
 use velo_peers::membership::MemberRecord;
 use velo_peers::messages::{Holding, PeerRequest, PeerResponse};
 use velo_peers::replication::{Candidate, CopyRequirement, CopyStage, place};
@@ -188,7 +189,7 @@ impl Warming {
                 trees.get(&(*node, id.blob)).is_some_and(|parts| parts.complete == parts.total)
             });
         }
-        holders.into_iter().map(|node| (node, CopyStage::Complete)).collect()
+        holders.into_iter().map(|node| (node, CopyStage::Complete)).collect_map()
     }
 
     /// Chooses the targets and starts their tasks.

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use velo_context::node::Node;
 use velo_object::BlobId;
+use velo_order::Order as _;
 use velo_peers::versions::expired_deltas;
 
 use crate::vm::links::{Link, list_deltas, unpublish};
@@ -41,7 +42,7 @@ fn try_release(node: &Node, newest: &[BlobId]) -> anyhow::Result<()> {
     }
     let expired = expired_deltas(&links, &stored, newest);
     links.retain(|link| expired.contains(&link.delta));
-    links.sort_by_key(|link| link.delta);
+    links.order_by_key(|link| link.delta);
     for (index, link) in links.iter().enumerate() {
         // A delta has a name for each base. Its pin goes last, so that an interrupted run finds it again.
         if links.get(index + 1).is_some_and(|next| next.delta == link.delta) {

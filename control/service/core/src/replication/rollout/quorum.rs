@@ -7,6 +7,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 use velo_object::{BlobId, Failure, FailureCode, NodeId};
+use velo_order::Order as _;
 use velo_peers::refs::RefName;
 use velo_peers::replication::{Member, Members};
 
@@ -55,7 +56,7 @@ impl Quorum {
                 member.node,
             ));
         }
-        ranked.sort_by_key(|(key, _)| *key);
+        ranked.order_by_key(|(key, _)| *key);
         Self {
             cluster: Arc::clone(cluster),
             name: name.clone(),
@@ -108,7 +109,7 @@ impl Quorum {
                 None => break,
             }
         }
-        self.nodes.sort_by_key(|node| !done.contains(node));
+        self.nodes.order_by_key(|node| !done.contains(node));
         if done.len() < self.ack {
             let copies = velo_object::plural::count(self.ack as u64, "copy");
             return Err(Failure::unavailable(format!(

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_object::{BlobId, Failure, ObjectId};
+use velo_order::CollectMap as _;
 use velo_pacing::Backoff;
 use velo_peers::refs::{CheckedRef, ConflictStatus};
 use velo_peers::retention::order::Order;
@@ -110,7 +111,7 @@ pub(super) async fn erase_loop(context: &Context, released: &Notify) {
 async fn begin_due(context: &Context) -> Result<bool, Failure> {
     let orders = context.log.all();
     let known: BTreeMap<u64, bool> =
-        context.ledger.lock().iter().map(|(number, progress)| (*number, progress.is_timed)).collect();
+        context.ledger.lock().iter().map(|(number, progress)| (*number, progress.is_timed)).collect_map();
     for ended in known.keys().filter(|number| !orders.contains_key(number)) {
         context.ledger.forget(*ended).await?;
     }

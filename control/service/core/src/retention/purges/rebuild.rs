@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use velo_object::{BlobId, Failure, ObjectId, ObjectKind, PACKED_FILE_BYTES};
+use velo_order::Order as _;
 use velo_peers::versions::{Chain, by_target, cheapest, walk_links};
 use velo_socket::{Attribute, ChainPin};
 
@@ -31,7 +32,7 @@ pub(super) fn dependents(
         let depends = |chain: &Chain| chain.links.iter().any(|link| roots.contains(&as_blob(link.base)));
         found.extend(chain.filter(depends).map(|chain| (chain, item.describe())));
     }
-    found.sort_by_key(|(chain, _)| (chain.links.len(), chain.target()));
+    found.order_by_key(|(chain, _)| (chain.links.len(), chain.target()));
     found
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use velo_api::{PurgeNode, PurgeState, PurgeView};
 use velo_object::{NodeId, ObjectId};
+use velo_order::Order as _;
 use velo_peers::messages::MAX_POLICY_IDS;
 use velo_peers::retention::order::Order;
 use velo_peers::retention::{Outcome, RetentionRequest, RetentionResponse};
@@ -146,7 +147,7 @@ fn view(context: &Context, number: Option<u64>, order: &Order, mut reports: Repo
         }
     });
     let mut nodes: Vec<PurgeNode> = nodes.collect();
-    nodes.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
+    nodes.order_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
     PurgeView {
         number,
         what: order.purge.subject.clone(),

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use velo_object::{BlobId, Failure, ObjectId, ObjectKind};
+use velo_order::Order as _;
 use velo_peers::messages::MAX_IDS;
 use velo_peers::retention::Reason;
 
@@ -42,7 +43,7 @@ impl Survey {
             !purged.contains(&item.id)
                 && (item.reason <= Reason::Named || item.is_complete && standing(item) <= Standing::Old)
         });
-        inventory.items.sort_by_key(|item| Reverse(standing(item)));
+        inventory.items.order_by_key(|item| Reverse(standing(item)));
         let items = inventory.items.iter().enumerate();
         let needed =
             items.flat_map(|(index, item)| item.files.iter().map(move |file| (*file, index))).collect();

@@ -11,6 +11,7 @@ use velo_core::cluster::Cluster;
 use velo_core::replication::{Placer, Rollouts};
 use velo_core::transfers::Transfers;
 use velo_object::NodeId;
+use velo_order::Order as _;
 use velo_repositories::Repositories;
 
 use velo_socket::Status;
@@ -41,7 +42,7 @@ fn representatives(mut fetches: Vec<Fetch>) -> HashMap<String, Fetch> {
         JobPhase::Complete => view.total_bytes.max(view.done_bytes) >= LARGE_BYTES,
         _ => true,
     });
-    fetches.sort_by_key(|fetch| (fetch.view.state.is_active(), fetch.view.job));
+    fetches.order_by_key(|fetch| (fetch.view.state.is_active(), fetch.view.job));
     let mut selected: HashMap<String, Fetch> = HashMap::new();
     for fetch in fetches {
         let view = &fetch.view;

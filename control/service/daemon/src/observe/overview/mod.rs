@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use velo_api::{NodeOverview, Overview, OverviewState, RolloutProgress, Straggler};
 use velo_object::{NodeId, ObjectId};
+use velo_order::CollectMap as _;
 use velo_peers::messages::{MAX_OVERVIEW_GROUP, PeerRequest, PeerResponse};
 use velo_peers::refs::is_internal;
 
@@ -100,7 +101,7 @@ impl Overviews {
             };
             (node, member)
         });
-        members.collect()
+        members.collect_map()
     }
 
     /// Queries a group through its first member, and then directly those members that this one has missed.

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use velo_api::{Cause, JobPhase, Timeline, Transfer, TransferKind};
 use velo_core::cluster::Cluster;
 use velo_object::{NodeId, ObjectId};
+use velo_order::Order as _;
 use velo_origin_client::Delay;
 use velo_peers::refs::{Refs, is_internal};
 use velo_runtime::bounded::BoundedCache;
@@ -160,7 +161,7 @@ impl State {
                 .filter(|(_, record)| !record.last.view.state.is_active())
                 .map(|(key, record)| (record.idle_time(), *key, record.last.view.total_bytes < LARGE_BYTES)),
         );
-        finished.sort_by_key(|(idle_time, ..)| *idle_time);
+        finished.order_by_key(|(idle_time, ..)| *idle_time);
         let mut counts = HashMap::<_, usize>::new();
         for (idle_time, key, is_small) in finished {
             let count = counts.entry((key.0, is_small)).or_default();
@@ -309,7 +310,7 @@ impl Records {
         let state = self.state.lock();
         let recent = state.records.values().filter(|record| record.idle_time() <= max_idle_time);
         let mut views = Vec::from_iter(recent.map(|record| record.view(&self.cluster)));
-        views.sort_by_key(|view| (!view.state.is_active(), Reverse(view.job)));
+        views.order_by_key(|view| (!view.state.is_active(), Reverse(view.job)));
         views
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use velo_api::{Cause, CauseKind, CauseTime, JobPhase, Timeline, Transfer, TransferKind};
 use velo_core::cluster::Cluster;
 use velo_object::NodeId;
+use velo_order::Order as _;
 use velo_runtime::now_ms;
 use velo_socket::TransferCounter;
 
@@ -96,7 +97,7 @@ impl Record {
         let total_ms = ms + earlier.map_or(0, |index| self.causes.remove(index).ms);
         self.causes.truncate(MAX_LISTED - 1);
         self.causes.push(CauseTime { cause: cause.clone(), ms: total_ms });
-        self.causes.sort_by_key(|time| Reverse(time.ms));
+        self.causes.order_by_key(|time| Reverse(time.ms));
         self.cause = Some(cause);
         Duration::from_millis(ms)
     }
@@ -117,7 +118,7 @@ impl Record {
         let mut nodes =
             Vec::from_iter(BTreeMap::from_iter(nodes).into_iter().map(|(node, bytes)| (Some(node), bytes)));
         nodes.extend((self.origin_bytes > 0).then_some((None, self.origin_bytes)));
-        nodes.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        nodes.order_by_key(|(_, bytes)| Reverse(*bytes));
         let name = |node: &Option<NodeId>| {
             node.map(|node| cluster.name_of(&node))
                 .or(server.clone())
