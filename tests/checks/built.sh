@@ -40,7 +40,7 @@ libfabric() {
 }
 
 python_client() {
-  local home status requirements=control/python/tests/requirements
+  local home torch status requirements=control/python/tests/requirements
   home=$(tests/tools/python "client${VELO_FULL:+-full}" -r $requirements.txt ${VELO_FULL:+-r $requirements-full.txt}) ||
     { skip "the Python package: the packages of $requirements.txt cannot be installed"; return 0; }
   export PATH=$home/bin:$PATH RUFF_NO_CACHE=true
@@ -52,9 +52,15 @@ python_client() {
       tests/clouds/*.py || return
   cd control/python && ruff check --quiet . && ruff format --quiet --check . &&
     mypy --no-error-summary --cache-dir "$home/mypy-package" || return
-  PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo timeout --kill-after=10 1500 \
-    pytest --quiet -rfEs -p no:cacheprovider | tee "$results/pytest"
+  export PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo
+  local pytest=(-m pytest --quiet -rfEs -p no:cacheprovider)
+  timeout --kill-after=10 1500 python "${pytest[@]}" -m 'not torch' --ignore tests/test_torch.py | tee "$results/pytest"
   status=$?
+  if torch=$("$repository/tests/tools/torch"); then
+    timeout --kill-after=10 900 "$torch/bin/python" "${pytest[@]}" -m torch | tee -a "$results/pytest" || status=1
+  else
+    skip "the Python package with torch: micromamba is missing, or could not install pytorch-cpu"
+  fi
   sed -n 's/^SKIPPED \[[0-9]*\] \([^:]*\)[0-9:]*/SKIP: Python, \1:/p' "$results/pytest" >> "$VELO_SKIPS"
   return $status
 }

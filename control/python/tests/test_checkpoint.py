@@ -1,4 +1,4 @@
-"""`torch.distributed.checkpoint` on several nodes. Only `tests/run --full` installs torch."""
+"""`torch.distributed.checkpoint` on several nodes."""
 
 import importlib.util
 import os
@@ -16,7 +16,7 @@ from velo.publishing import history
 
 RESUME = Path(__file__).parent / "resume.py"
 
-pytestmark = pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="torch is not installed")
+long_with_torch = pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="several ranks of torch run in the full run")
 
 
 def run_ranks(action: str, folder: Path, nodes: List[Running]) -> None:
@@ -34,6 +34,7 @@ def run_ranks(action: str, folder: Path, nodes: List[Running]) -> None:
     assert [rank.wait(600) for rank in ranks] == [0] * len(nodes)
 
 
+@long_with_torch
 def test_four_ranks_resume_what_two_have_saved_after_the_loss_of_a_node(tmp_path: Path) -> None:
     nodes = [Running(tmp_path / name) for name in "abcde"]
     with cluster_of(nodes):
@@ -50,14 +51,16 @@ def test_four_ranks_resume_what_two_have_saved_after_the_loss_of_a_node(tmp_path
         assert 0.2 * size < max(received_bytes(running.node) - bytes for running, bytes in zip(others, before)) < 0.45 * size
 
 
+@long_with_torch
 def test_each_save_is_a_version_and_is_timed_beside_files(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     with two_nodes(tmp_path) as nodes, capfd.disabled():
         run_ranks("measure", tmp_path, list(nodes))
         assert len(set(history(nodes[0].node, "runs/a"))) == 10
 
 
+@pytest.mark.torch
 def test_a_save_that_fails_or_is_overtaken_leaves_nothing(tmp_path: Path) -> None:
-    import torch
+    torch = pytest.importorskip("torch")
     import torch.distributed.checkpoint as dcp
 
     from velo.checkpoint import Writer

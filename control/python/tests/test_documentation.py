@@ -17,7 +17,13 @@ import velo
 from velo import Node
 
 PACKAGE = Path(__file__).parents[1]
-PAGES = [PACKAGE / "README.md", *(PACKAGE.parents[1] / f"docs/guides/{name}.md" for name in ("python", "checkpoints"))]
+GUIDES = PACKAGE.parents[1] / "docs/guides"
+PAGES = [
+    PACKAGE / "README.md",
+    GUIDES / "python.md",
+    pytest.param(GUIDES / "python.md", marks=pytest.mark.torch, id="python.md with torch"),
+    pytest.param(GUIDES / "checkpoints.md", marks=pytest.mark.torch),
+]
 
 
 def examples(page: Path) -> List[Tuple[str, str]]:

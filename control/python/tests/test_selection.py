@@ -62,6 +62,7 @@ def test_buffers_are_filled_from_a_single_file(put: Put, second: Node, tmp_path:
         velo.load_into(new_name, {**buffers, "absent": numpy.zeros(3)}, node=second)
 
 
+@pytest.mark.torch
 def test_parameters_of_torch_are_filled(put: Put, second: Node, model: Path, new_name: str) -> None:
     torch = pytest.importorskip("torch")
     put(model, new_name)

@@ -121,6 +121,7 @@ def test_wrong_files_are_refused(put: Put, first: Node, tmp_path: Path, new_name
         velo.load_file(new_name, "jax", node=first)  # type: ignore[call-overload]
 
 
+@pytest.mark.torch
 def test_torch(put: Put, first: Node, model: Path, expected: Dict[str, Any], new_name: str) -> None:
     torch = pytest.importorskip("torch")
     from safetensors.torch import load_file as load

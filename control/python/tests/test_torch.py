@@ -1,16 +1,70 @@
-"""Tied weights and shared mappings with torch, which only `tests/run --full` installs."""
+"""A model from a bucket, tied weights and shared mappings with torch."""
 
+import json
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Callable
 
 import pytest
+from cluster import Running, cluster_of
+from upstream import Upstream
 
 import velo
 from velo import Node
 from velo.engines import Checkpoint
 
+pytestmark = pytest.mark.torch
 torch = pytest.importorskip("torch")
+
+
+def small_model(seed: int) -> Any:
+    torch.manual_seed(seed)
+    layers = [torch.nn.Embedding(4001, 512), torch.nn.LayerNorm(512), torch.nn.Linear(512, 4001).bfloat16()]
+    return torch.nn.Sequential(*layers)
+
+
+def predict(model: Any) -> Any:
+    with torch.no_grad():
+        return model[2](model[:2](torch.tensor([0, 17, 4000])).bfloat16())
+
+
+def save_shards(model: Any, folder: Path) -> None:
+    """Writes one file for each layer, and their index."""
+    from safetensors.torch import save_file
+
+    files = {name: f"model-{name.partition('.')[0]}.safetensors" for name in model.state_dict()}
+    folder.mkdir()
+    for file in set(files.values()):
+        save_file({name: tensor for name, tensor in model.state_dict().items() if files[name] == file}, folder / file)
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}))
+
+
+def test_three_hosts_load_a_model_from_a_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (("EC2_METADATA_DISABLED", "true"), ("ACCESS_KEY_ID", "test"), ("SECRET_ACCESS_KEY", "test")):
+        monkeypatch.setenv(f"AWS_{name}", value)
+    url = "s3://bucket/model/"
+    trained = small_model(1)
+    save_shards(trained, tmp_path / "model")
+    with Upstream(tmp_path / "model") as bucket:
+        hosts = [Running(tmp_path / name, f'[origin]\nendpoint = "{bucket.url}"\n') for name in "abc"]
+        with cluster_of(hosts), ThreadPoolExecutor() as threads:
+            # Two hosts start together. One streams the tensors like an inference engine.
+            monkeypatch.setenv("VELO_DATA_DIR", str(hosts[0].node.data_dir))
+            streamed = threads.submit(lambda: dict(Checkpoint(url).stream(logging.getLogger())))
+            loaded = threads.submit(lambda: velo.load_file(url, "torch", node=hosts[1].node))
+            for tensors in (streamed.result(), loaded.result()):
+                copies = {name: tensor.clone() for name, tensor in tensors.items()}
+                torch.testing.assert_close(copies, dict(trained.state_dict()), rtol=0, atol=0)
+
+            # A later host gets the weights from the others.
+            sent_bytes = bucket.sent_bytes
+            model = small_model(2)
+            assert not predict(model).equal(predict(trained))
+            velo.load_model(url, model, node=hosts[2].node)
+            torch.testing.assert_close(model.state_dict(), trained.state_dict(), rtol=0, atol=0)
+            torch.testing.assert_close(predict(model), predict(trained))
+            assert bucket.sent_bytes - sent_bytes < 1 << 20
 
 
 def permissions(tensor: Any) -> str:

@@ -97,6 +97,7 @@ def test_followers_may_change_their_tensors(first: Node, new_name: str) -> None:
     assert list(next(versions)) == ["doubled"]
 
 
+@pytest.mark.torch
 def test_a_state_dict_of_torch(first: Node, second: Node, new_name: str) -> None:
     torch = pytest.importorskip("torch")
     tensors = torch.nn.BatchNorm1d(4).to(torch.bfloat16).state_dict()
