@@ -85,16 +85,29 @@ fn send_patiently<R: Route<Response = Json<T>>, T: DeserializeOwned>(
     client: &Client,
     request: &Request<R>,
 ) -> anyhow::Result<T> {
+    let mut response = None;
+    repeat(client, R::DESCRIPTION.effect, &mut || {
+        client.send(request.clone()).map(|value| response = Some(value))
+    })?;
+    Ok(response.expect("the last attempt has succeeded"))
+}
+
+/// Calls `send` until it succeeds, or its failure is final. All routes share this code.
+fn repeat(
+    client: &Client,
+    effect: Effect,
+    send: &mut dyn FnMut() -> Result<(), ClientError>,
+) -> anyhow::Result<()> {
     let interrupt = Interrupt::current();
     let mut retry = Retry::new(&interrupt, FAILOVER_TIME);
     let mut failures = 0;
     loop {
-        let error = match client.send(request.clone()) {
+        let error = match send() {
             Err(error) if client.address().is_none() => error,
             result => return Ok(result?),
         };
         failures += 1;
-        let is_harmless = R::DESCRIPTION.effect != Effect::Changes;
+        let is_harmless = effect != Effect::Changes;
         let is_repeated = match &error {
             ClientError::NodeLost(_) if failures <= MAX_LOST_NODES && client.leave_node() => continue,
             ClientError::Busy(..) => true,

@@ -203,7 +203,7 @@ impl Client {
         T: DeserializeOwned,
     {
         let json = request.json.transpose().map_err(ClientError::Encode)?;
-        let body = self.exchange(R::DESCRIPTION.method, &request.target, json)?;
+        let body = self.exchange(R::DESCRIPTION.method.clone(), &request.target, json)?;
         serde_json::from_slice(&body).map_err(|error| ClientError::Decode(request.target, error))
     }
 

@@ -36,18 +36,22 @@ macro_rules! routes {
                 type Query = first!($({ $query })? { $crate::NoQuery });
                 type Body = first!($({ super::Json<$json> })? $({ $raw })? { super::Empty });
                 type Response = $response;
-                const DESCRIPTION: super::Description = super::Description {
-                    name: stringify!($name),
-                    text: concat!($($text, "\n"),+),
-                    method: ureq::http::Method::$method,
-                    path: $path,
-                    need: super::Need::$need $(($crate::Right::$right))?,
-                    effect: super::Effect::$effect,
-                    max_body_bytes: first!($({ $limit })? { super::MAX_BODY_BYTES }),
-                    parameters: &[$($((stringify!($parameter), <$type as schemars::JsonSchema>::json_schema)),+)?],
-                    query: <Self::Query as schemars::JsonSchema>::json_schema,
-                    body: <Self::Body as super::Payload>::format,
-                    response: <Self::Response as super::Payload>::format,
+                // With a constant alone, each crate that reads a field would compile the route's schemas.
+                const DESCRIPTION: &'static super::Description = {
+                    static DESCRIPTION: super::Description = super::Description {
+                        name: stringify!($name),
+                        text: concat!($($text, "\n"),+),
+                        method: ureq::http::Method::$method,
+                        path: $path,
+                        need: super::Need::$need $(($crate::Right::$right))?,
+                        effect: super::Effect::$effect,
+                        max_body_bytes: first!($({ $limit })? { super::MAX_BODY_BYTES }),
+                        parameters: &[$($((stringify!($parameter), <$type as schemars::JsonSchema>::json_schema)),+)?],
+                        query: <<$name as super::Route>::Query as schemars::JsonSchema>::json_schema,
+                        body: <<$name as super::Route>::Body as super::Payload>::format,
+                        response: <<$name as super::Route>::Response as super::Payload>::format,
+                    };
+                    &DESCRIPTION
                 };
             }
 

@@ -55,7 +55,7 @@ pub trait Route: 'static {
     /// The body of a successful response.
     type Response: Payload;
     /// The same route as a value.
-    const DESCRIPTION: Description;
+    const DESCRIPTION: &'static Description;
 }
 
 /// A route as a value.
@@ -87,5 +87,5 @@ pub struct Group {
     /// Its heading in the reference.
     pub title: &'static str,
     /// Its routes.
-    pub routes: &'static [Description],
+    pub routes: &'static [&'static Description],
 }

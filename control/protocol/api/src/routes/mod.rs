@@ -54,7 +54,7 @@ pub static GROUPS: [Group; 13] = [
 
 /// Returns all routes.
 pub fn all() -> impl Iterator<Item = &'static Description> {
-    GROUPS.iter().flat_map(|group| group.routes)
+    GROUPS.iter().flat_map(|group| group.routes).copied()
 }
 
 #[cfg(test)]
