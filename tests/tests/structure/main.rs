@@ -1,5 +1,6 @@
 //! Checks the structure of the product's source code.
 
+mod bindings;
 mod harnesses;
 mod imports;
 mod methods;

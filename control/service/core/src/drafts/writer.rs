@@ -272,7 +272,7 @@ pub async fn write_in_order(
                 if filler.index == 0 {
                     arrivals.set_draft(Some(Arc::clone(draft)));
                 }
-                if filler.index % RESERVED_PIECES == 0 {
+                if filler.index.is_multiple_of(RESERVED_PIECES) {
                     let end = file
                         .size_bytes
                         .map_or(filler.index + RESERVED_PIECES, |size| size.div_ceil(PIECE_BYTES));
