@@ -37,15 +37,10 @@ workflows() {
 
 lint() {
   local with
-  read -ra with <<< "$(workspace)"
+  read -ra with <<< "$(workspace) --features velo-fuzz/libfuzzer"
   if has_hwloc; then with+=(--features velod/hwloc); fi
   # Without their libraries the plugins are other code.
   cargo clippy --quiet -p velo-fabric-dpdk -p velo-fabric-libfabric -p velo-fabric-rdma -- -D warnings &&
-    cargo clippy --quiet "${with[@]}" --all-targets -- -D warnings
-}
-
-# They are a workspace of their own. Nothing is linked, so libFuzzer itself is not built.
-fuzz_targets() {
-  CUSTOM_LIBFUZZER_PATH=/none/libfuzzer.a CARGO_TARGET_DIR=$target/fuzz \
-    cargo check --quiet --locked --manifest-path tests/fuzz/Cargo.toml
+    # The fuzz targets are not linked, so libFuzzer itself need not be built.
+    CUSTOM_LIBFUZZER_PATH=/none/libfuzzer.a cargo clippy --quiet "${with[@]}" --all-targets -- -D warnings
 }

@@ -56,7 +56,7 @@ fn unauthenticated(protection: Protection, mut input: Input<'_>) {
         let mut datagram = input.bytes(len % 2_048).to_vec();
         if len & 0x8000 != 0 && datagram.len() >= 16 {
             // Use a valid header, so that the datagram reaches authentication.
-            datagram[0] = 1 << 4 | (datagram[0] & 3) + 1;
+            datagram[0] = (1 << 4) | ((datagram[0] & 3) + 1);
             datagram[1] = if protection == Protection::Trusted { 0 } else { 2 };
             datagram[2..4].fill(0);
             datagram[4..8].copy_from_slice(&0x0100u32.to_le_bytes());
