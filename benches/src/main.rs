@@ -7,6 +7,7 @@
 mod builds;
 mod ceiling;
 mod chart;
+mod compare;
 mod containers;
 mod coordination;
 mod engine;
@@ -38,6 +39,8 @@ mod volume;
 mod wan;
 mod warm_memory;
 mod weights;
+
+use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
 
@@ -151,6 +154,29 @@ struct Arguments {
     /// Measure only rows whose name contains this text. Writes no file.
     #[arg(long)]
     only: Option<String>,
+    /// Compare this build of velo with another executable, in alternating runs. Writes no file.
+    #[arg(long, value_name = "EXECUTABLE")]
+    compare: Option<PathBuf>,
+    /// The number of runs of each build in a comparison.
+    #[arg(long, default_value_t = 5, requires = "compare", value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// One run of a comparison: write no file, and ignore the thresholds.
+    #[arg(long, hide = true)]
+    rows_only: bool,
+}
+
+impl Arguments {
+    /// Returns the arguments that select the rows of `area`.
+    fn selection(&self, area: &str) -> Vec<String> {
+        let quick = self.quick.then(|| "--quick".to_owned());
+        let only = self.only.as_ref().map(|only| format!("--only={only}"));
+        [Some(area.to_owned()), quick, only].into_iter().flatten().collect()
+    }
+}
+
+/// Returns whether this program was built with the profile `tuning`. Cargo names its folder after the profile.
+fn is_tuning() -> bool {
+    std::env::current_exe().is_ok_and(|own| own.parent().is_some_and(|folder| folder.ends_with("tuning")))
 }
 
 /// Cargo, without the variables that `cargo run` sets for this program. Build scripts that watch them would
@@ -175,7 +201,14 @@ fn build_velo() -> anyhow::Result<()> {
     let mut build = cargo();
     // Not `-p velo`: that builds dependencies with fewer features, and then this program again.
     build
-        .args(["build", "--release", "--quiet", "--bin", "velo"])
+        .args([
+            "build",
+            "--profile",
+            if is_tuning() { "tuning" } else { "release" },
+            "--quiet",
+            "--bin",
+            "velo",
+        ])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     anyhow::ensure!(build.status()?.success(), "velo does not build");
     Ok(())
@@ -196,13 +229,24 @@ fn main() -> anyhow::Result<()> {
         is_trial || !cfg!(debug_assertions),
         "this is an unoptimised build: run `cargo run --release -p velo-benches -- …`"
     );
-    let mut report = Report::new(arguments.json, arguments.only.clone(), arguments.quick);
     let (area, is_standalone, measure) = arguments.area.measure();
     if !is_standalone {
         build_velo()?;
     }
+    if let Some(other) = &arguments.compare {
+        anyhow::ensure!(!is_standalone, "the area {area} does not run velo, so it cannot compare two builds");
+        let executables = [&*velo_tests::velo_executable(), other];
+        return compare::compare(executables, &arguments.selection(area), arguments.rounds, arguments.json);
+    }
+    let mut report = Report::new(arguments.json, arguments.only.clone(), arguments.quick);
     measure(&mut report, arguments.quick)?;
-    report.write(area)?;
+    if arguments.rows_only {
+        return Ok(());
+    }
+    // Published figures come from the profile `release`.
+    if !is_tuning() {
+        report.write(area)?;
+    }
     if !report.all_ok() {
         std::process::exit(1);
     }
