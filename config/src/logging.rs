@@ -3,6 +3,7 @@
 
 #[cfg(feature = "otlp")]
 mod otlp;
+pub mod spans;
 mod terminal;
 
 use std::collections::HashMap;
@@ -88,7 +89,7 @@ pub fn set_level(level: &str) {
 /// crates of that service.
 pub(crate) fn filter(level: &str) -> Result<EnvFilter, ParseError> {
     let level: String = level.split_whitespace().collect();
-    let mut directives = Vec::new();
+    let mut directives = vec![spans::DIRECTIVE.to_owned()];
     for directive in level.split(',') {
         if let Some(rest) = directive.strip_prefix("velo_control").filter(|rest| !rest.contains('{')) {
             for name in CONTROL_CRATES {
@@ -209,7 +210,13 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
+    pub(super) struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
+
+    impl CapturedOutput {
+        pub(super) fn text(&self) -> String {
+            String::from_utf8(self.0.lock().clone()).expect("text")
+        }
+    }
 
     impl Write for CapturedOutput {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -272,7 +279,7 @@ mod tests {
             }
             tracing::warn!("something else");
         });
-        let text = String::from_utf8(written.0.lock().clone()).expect("text");
+        let text = written.text();
         assert_eq!(text.matches("the same again").count(), MAX_LINES as usize, "{text}");
         assert!(text.contains("number=0") && text.contains("something else"));
     }

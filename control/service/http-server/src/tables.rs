@@ -101,7 +101,7 @@ impl TableCache {
         let mut state = self.state.lock();
         // The expiry task ends when the cache is empty.
         if state.tables.is_empty() {
-            velo_runtime::spawn(expire(Arc::downgrade(&self.state)));
+            velo_runtime::spawn_shared(expire(Arc::downgrade(&self.state)));
         }
         state.bytes += entry_bytes(&table);
         if let Some((replaced, _)) = state.tables.put(id, (table, Instant::now())) {

@@ -14,5 +14,5 @@ pub mod task;
 pub use clock::tick;
 pub use scope::now_ms;
 pub use supervisor::{spawn_critical, spawn_loop};
-pub use task::{spawn, spawn_blocking};
+pub use task::{spawn, spawn_blocking, spawn_in, spawn_shared};
 pub use velo_boxed::boxed;

@@ -136,6 +136,11 @@ impl Job {
         }
     }
 
+    /// Creates the job's span. The engine does so only to write a line, so that a piece costs nothing.
+    pub(super) fn span(&self) -> tracing::Span {
+        velo_config::logging::spans::job(self.id, &self.roots)
+    }
+
     pub(super) fn neighbours(&self) -> &BTreeSet<NodeId> {
         self.neighbourhood.neighbours()
     }
@@ -180,6 +185,7 @@ impl Job {
 
     /// Logs a one-line summary of the transfer.
     pub(super) fn log_end(&self, duration: Duration) {
+        let _entered = self.span().entered();
         let seconds = duration.as_secs_f64();
         tracing::info!(
             job = self.id,

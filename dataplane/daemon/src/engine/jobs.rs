@@ -56,6 +56,11 @@ impl Jobs {
         ids.iter().filter_map(|id| self.jobs.get(id))
     }
 
+    /// Creates the span of the first of these jobs, for a line about a blob that they share.
+    pub(super) fn span_of(&self, ids: &[JobId]) -> tracing::Span {
+        self.get_many(ids).next().map_or_else(tracing::Span::none, Job::span)
+    }
+
     pub(super) fn running(&self) -> impl Iterator<Item = &Job> {
         self.jobs.values().filter(|job| job.is_running())
     }
@@ -94,7 +99,7 @@ impl Jobs {
             }
             JobState::Failed(error) => {
                 add(&metrics.counters.jobs_failed_total, 1);
-                tracing::warn!(job = id, "the job failed: {error}");
+                job.span().in_scope(|| tracing::warn!(job = id, "the job failed: {error}"));
             }
             _ => {}
         }

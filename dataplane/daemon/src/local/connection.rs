@@ -15,7 +15,7 @@ use super::drafts::{self, OwnedDraft};
 use super::peer::Credentials;
 use super::status::status;
 use super::store_client::{Reply, StoreClient};
-use super::{Context, error, serve, stream, supply};
+use super::{Context, error, serve, span, stream, supply};
 use crate::engine::PullRequest;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,6 +65,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
             }
         };
         context.counters.requests.fetch_add(1, Ordering::Relaxed);
+        let _entered = span::of(&request, &client).entered();
         let sent = match request {
             Request::Serve => return serve::serve(context, connection),
             Request::Watch { job, every_ms } => stream::watch(context, &mut connection, job, every_ms),

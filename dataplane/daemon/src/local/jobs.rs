@@ -165,6 +165,7 @@ impl Jobs {
         let leases = self.table.lock().withholding.clone();
         for (job, renewed) in leases {
             if now >= renewed + LEASE && self.withhold(job, Vec::new()).is_ok() {
+                let _entered = self.span_of(job).entered();
                 tracing::warn!(job, "fetching complete files because velo-control stopped building them");
             }
         }
@@ -179,10 +180,16 @@ impl Jobs {
                 .collect()
         };
         for job in expired {
+            let _entered = self.span_of(job).entered();
             tracing::warn!(job, "starting a deferred job because velo-control stopped renewing its lease");
             // A failure appears in the job's status.
             let _ = self.start(job, Vec::new());
         }
+    }
+
+    fn span_of(&self, job: JobId) -> tracing::Span {
+        let roots = self.wait_for_end(job, Duration::ZERO).map(|status| status.roots);
+        velo_config::logging::spans::job(job, &roots.unwrap_or_default())
     }
 
     pub(super) fn add_sources(&self, job: JobId, sources: Vec<NodeId>, complete: bool) -> Result<(), Error> {

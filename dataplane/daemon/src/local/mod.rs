@@ -12,6 +12,7 @@ mod profile;
 mod put;
 mod roots;
 mod serve;
+mod span;
 mod status;
 mod store_client;
 mod stream;

@@ -34,6 +34,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
+use velo_config::logging::spans;
 use velo_object::{BlobId, Failure, NodeId, ObjectId};
 use velo_peers::refs::{DELTAS, Refs};
 use velo_peers::versions::{Chain, Link, Name};
@@ -125,7 +126,8 @@ impl Transfers {
             Destination::Files { job, .. } => job,
             Destination::Store | Destination::Pieces if is_plain => {
                 let job = self.sources.start(&fetch, None).await?;
-                velo_runtime::spawn(self.delta_job(job, fetch.priority).build_stalled_blobs());
+                let build = self.delta_job(job, fetch.priority).build_stalled_blobs();
+                velo_runtime::spawn_in(spans::transfer(job, &roots), build);
                 return Ok(job);
             }
             Destination::Store | Destination::Pieces => {
@@ -135,7 +137,8 @@ impl Transfers {
         self.pulls.register(job, &roots);
         let sources = Arc::clone(&self.sources);
         let delta_job = self.delta_job(job, fetch.priority);
-        velo_runtime::spawn(async move {
+        tracing::debug!(job, "starting a transfer");
+        velo_runtime::spawn_in(spans::transfer(job, &roots), async move {
             let started = if is_plain {
                 sources.start(&fetch, Some(job)).await.map(drop)
             } else {
@@ -266,6 +269,8 @@ impl Transfers {
     /// Returns the task of the first search, unless the job is already registered.
     fn adopt(&self, status: JobStatus) -> Option<JoinHandle<()>> {
         self.pulls.register(status.job, &status.roots).then(|| {
+            tracing::debug!(job = status.job, "adopting a transfer");
+            let _entered = spans::transfer(status.job, &status.roots).entered();
             velo_runtime::spawn(self.delta_job(status.job, Priority::Normal).build_stalled_blobs());
             velo_runtime::spawn(Arc::clone(&self.sources).adopt(status.job, status.roots))
         })

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
+use tracing::Span;
+use velo_config::logging::spans;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_peers::directory::Key;
 use velo_runtime::task::scoped;
@@ -69,7 +71,13 @@ impl SourceFinder {
                 this.pulls.set_on_demand(job, is_on_demand);
                 this.pulls.add_sources(job, &round.sources());
                 this.add_pullers(job, &round.ids).await;
-                velo_runtime::spawn(async move {
+                let span = if deferred.is_some() {
+                    Span::current()
+                } else {
+                    tracing::debug!(job, "starting a transfer");
+                    spans::transfer(job, &roots)
+                };
+                velo_runtime::spawn_in(span, async move {
                     this.finish_round(job, &mut responses, &mut round).await;
                     this.run(job, round).await;
                 });
@@ -187,6 +195,7 @@ impl SourceFinder {
 
     /// Finds sources for a job until it ends, starting with the result of the first round.
     pub(crate) async fn run(self: Arc<Self>, job: JobId, first: Round) {
+        tracing::debug!(sources = first.sources().len(), "the first search for sources has ended");
         let mut state = SearchState::new();
         let mut round = first;
         let mut is_first_round = true;

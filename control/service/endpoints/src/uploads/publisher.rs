@@ -253,7 +253,7 @@ impl Publisher {
         }
         let this = Arc::clone(self);
         let name = name.clone();
-        velo_runtime::spawn(async move {
+        velo_runtime::spawn_shared(async move {
             let _permit = this.builds.acquire().await;
             let started = Instant::now();
             let result = catch_panic(Box::pin(this.run(&name))).await;

@@ -50,11 +50,14 @@ struct GuardedBody {
     /// The size, if the body counts as a transfer.
     flow_bytes: Option<u64>,
     turn: Option<BoxFuture<'static, ()>>,
+    /// Whether it is a response that is produced while it is sent, after the handler has left the request's span.
+    is_streamed: bool,
 }
 
 pub(super) fn guard(body: Body, caller: &Caller, direction: Direction, size_bytes: Option<u64>) -> Body {
     let flow_bytes = size_bytes.filter(|bytes| *bytes >= flows::MIN_BYTES);
-    Body::new(GuardedBody { body, caller: caller.clone(), direction, flow_bytes, turn: None })
+    let is_streamed = matches!(direction, Direction::Response) && body.size_hint().lower() == 0;
+    Body::new(GuardedBody { body, caller: caller.clone(), direction, flow_bytes, turn: None, is_streamed })
 }
 
 impl Caller {
@@ -94,13 +97,14 @@ impl HttpBody for GuardedBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Self { body, caller, direction, flow_bytes, turn } = self.get_mut();
+        let Self { body, caller, direction, flow_bytes, turn, is_streamed } = self.get_mut();
         let flow = flow_bytes
             .and_then(|bytes| caller.0.flow.get_or_init(|| caller.join_flow(*direction, bytes)).as_ref());
         if let Some(waiting) = turn {
             ready!(waiting.as_mut().poll(context));
             *turn = None;
         }
+        let _entered = is_streamed.then(|| caller.0.span.enter());
         let Some(frame) = ready!(Pin::new(body).poll_frame(context)?) else { return Poll::Ready(None) };
         if caller.has_ended() {
             return Poll::Ready(Some(Err(axum::Error::new("the token has ended"))));

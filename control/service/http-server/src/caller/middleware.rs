@@ -9,13 +9,14 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use parking_lot::Mutex;
+use tracing::{Instrument as _, Span};
 use velo_core::access::JobError;
 use velo_core::audit::Kind;
 use velo_runtime::now_ms;
 
 use super::body::{Direction, guard};
 use super::credentials::Credential;
-use super::{Caller, Notes, Visit};
+use super::{Caller, Notes, Visit, span};
 use crate::connection::InUse;
 use crate::error::{ApiError, RETRY_AFTER};
 use crate::gate::{Gate, REQUEST_BYTES};
@@ -48,7 +49,7 @@ impl Drop for PendingLine {
     }
 }
 
-/// Gives the handlers of a port their [`Caller`], and logs its requests.
+/// Gives the handlers of a port their [`Caller`] and a span, and logs its requests.
 pub fn identify(router: Router, gate: &Arc<Gate>, port: Port) -> Router {
     router.layer(from_fn_with_state((Arc::clone(gate), port), handle))
 }
@@ -85,10 +86,20 @@ fn new_caller(gate: Arc<Gate>, port: Port, request: &Request, authorization: Opt
             target: None,
             subject: None,
         }),
+        span: Span::current(),
     }))
 }
 
-async fn handle(State((gate, port)): State<(Arc<Gate>, Port)>, mut request: Request, next: Next) -> Response {
+fn handle(
+    State((gate, port)): State<(Arc<Gate>, Port)>,
+    request: Request,
+    next: Next,
+) -> impl Future<Output = Response> {
+    let span = span::of(&request);
+    serve(gate, port, request, next).instrument(span)
+}
+
+async fn serve(gate: Arc<Gate>, port: Port, mut request: Request, next: Next) -> Response {
     let is_public = port.public_paths.contains(&request.uri().path());
     let (secret, job) = match Credential::find(request.headers()).filter(|_| !is_public) {
         Some(Credential::Secret(secret)) => (Some(secret), None),
@@ -116,6 +127,7 @@ async fn handle(State((gate, port)): State<(Arc<Gate>, Port)>, mut request: Requ
     };
     let response = respond.await.unwrap_or_else(port.format_error);
     line.status = Some(response.status());
+    tracing::debug!(port = port.name, status = response.status().as_u16(), "answering a request");
     complete(&caller, response)
 }
 

@@ -8,6 +8,7 @@ mod body;
 mod credentials;
 mod middleware;
 mod share;
+mod span;
 
 use std::sync::{Arc, OnceLock};
 
@@ -70,6 +71,7 @@ struct Visit {
     identity: OnceLock<Identity>,
     user: Arc<LocalUser>,
     notes: Mutex<Notes>,
+    span: tracing::Span,
 }
 
 /// The caller of one request. Clones share it.

@@ -10,7 +10,6 @@ use tokio::sync::mpsc;
 use velo_core::cluster::Cluster;
 use velo_core::relay::relay;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::drafts::{Board, DownloadRequest, Reply, Report, Segment};
 use velo_peers::messages::PeerRequest;
 use velo_peers::readers::Key;
@@ -68,15 +67,14 @@ impl Boards {
             boards.insert(key, Arc::clone(&hosted));
             hosted
         };
-        let takes_segments =
-            caller != self.cluster.node && self.cluster.runs_at_least(&caller, Release(0, 17));
+        let takes_segments = caller != self.cluster.node && self.cluster.roster().get(&caller).is_some();
         let mut hosted = shared.lock();
         if takes_segments {
             hosted.board.subscribe(caller);
         }
         let reply = hosted.board.handle(Instant::now(), caller, report);
         if hosted.board.has_segment() && !std::mem::replace(&mut hosted.is_sending, true) {
-            velo_runtime::spawn(send_segments(Arc::clone(&self.cluster), key, Arc::clone(&shared)));
+            velo_runtime::spawn_shared(send_segments(Arc::clone(&self.cluster), key, Arc::clone(&shared)));
         }
         reply
     }

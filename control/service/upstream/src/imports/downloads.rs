@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use velo_config::logging::spans;
 use velo_core::velod::VelodError;
 use velo_object::{Failure, FailureCode, PIECE_BYTES};
 use velo_origin_client::{current_delay, redact_url, server};
@@ -109,6 +110,7 @@ impl Downloads {
         let mut files = self.files.lock();
         let download = files.entry(lane).or_insert_with(|| {
             let download = Arc::new(Download::new(access.clone(), lane));
+            let _entered = spans::download(&redact_url(&access.file.url)).entered();
             if access.file.size_bytes > Some(PIECE_BYTES) {
                 velo_runtime::spawn(Arc::clone(&self.stalls).watch(Arc::clone(&download)));
             }
@@ -149,6 +151,7 @@ impl Downloads {
     async fn run(self: Arc<Self>, download: Arc<Download>) {
         let started = Instant::now();
         let url = &download.access.file.url;
+        tracing::debug!("starting a download");
         // The first caller holds the lock until it has added its pieces.
         drop(self.files.lock());
         let abandoned = async {

@@ -4,11 +4,12 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use tracing::Instrument as _;
 use velo_http_server::{ContentReader, ImportFailure};
 use velo_object::{ObjectId, ObjectKind, SizedBlob};
 use velo_origin_client::{RemoteError, VersionCheck};
 use velo_peers::payloads::SourceFile;
-use velo_runtime::boxed;
+use velo_runtime::{boxed, now_ms};
 
 use super::download::Access;
 use super::file::FileFetch;
@@ -54,7 +55,8 @@ impl Imports {
         source.hub.token.take_if(|token| self.hub_client.namespace.is_key(Some(token)));
         let mut imports = self.imports.lock();
         let number = imports.last_key_value().map_or(1, |(last, _)| last + 1);
-        let import = Arc::new(Import::new(number, &source));
+        let started_ms = imports.last_key_value().map_or(0, |(_, last)| last.started_ms + 1).max(now_ms());
+        let import = Arc::new(Import::new(number, started_ms, &source));
         if imports.len() >= MAX_IMPORTS {
             let finished = imports.iter().find(|(_, import)| import.has_ended()).map(|(number, _)| *number);
             finished.map(|number| imports.remove(&number));
@@ -63,7 +65,8 @@ impl Imports {
         drop(imports);
         let this = Arc::clone(self);
         let running = Arc::clone(&import);
-        velo_runtime::spawn(async move {
+        tracing::debug!(job = started_ms, "starting a transfer");
+        velo_runtime::spawn_in(import.span.clone(), async move {
             tokio::select! {
                 finished = catch_panic(&source.url, this.run_import(&source, &running, mode)) => running.finish(finished),
                 () = running.wait_until_unwanted() => this.cancel(&running),
@@ -115,7 +118,7 @@ impl Imports {
                 () = running.wait_until_unwanted() => Err(ImportError::Cancelled(running.url.clone())),
             }
         };
-        listed.poll_file(index, fetch).await.transpose()
+        listed.poll_file(index, fetch).instrument(import.span.clone()).await.transpose()
     }
 
     /// Reads a range of the listed file with this index. The range must not be empty.
@@ -130,7 +133,7 @@ impl Imports {
         let (listed, file) = Self::listed_file(import, index, range.end - 1)?;
         let access = Access::new(file, listed.token.as_deref());
         let request = ReadRequest { access, range, is_early: self.reads_early, served: listed.served(index) };
-        Ok(reader::read(&self.downloads, content, request).await?.1)
+        Ok(reader::read(&self.downloads, content, request).instrument(import.span.clone()).await?.1)
     }
 
     /// Whether an earlier import of this listing has left all its files on this node.

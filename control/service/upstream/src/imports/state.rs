@@ -7,7 +7,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use tracing::Span;
 use velo_api::{PlannedFile, SkippedFile, SnapshotView};
+use velo_config::logging::spans;
 use velo_object::ObjectId;
 use velo_origin_client::{current_delay, redact_url, server};
 use velo_runtime::boxed;
@@ -45,6 +47,9 @@ pub enum Mode {
 pub struct Import {
     /// The id in the HTTP API.
     pub number: u64,
+    /// The time of its start, which no other import has. It is the id in the records of transfers and in the log.
+    pub started_ms: u64,
+    pub(super) span: Span,
     /// The URL to display.
     pub url: String,
     /// The total and the finished number of files.
@@ -75,10 +80,12 @@ pub struct Import {
 
 impl Import {
     /// Creates the state of a new import.
-    pub fn new(number: u64, source: &Source) -> Self {
+    pub fn new(number: u64, started_ms: u64, source: &Source) -> Self {
         let is_hub_url = source.url.starts_with("hf://");
         Self {
             number,
+            started_ms,
+            span: spans::import(started_ms, &redact_url(&source.url)),
             url: source.url.clone(),
             server: server(if is_hub_url { &source.hub.endpoint } else { &source.url }),
             skipped_files: Mutex::default(),
@@ -181,10 +188,9 @@ impl Import {
         self.result.lock().clone()
     }
 
-    /// Returns the result, the age and the running time, without keeping the import alive.
-    pub fn observe(&self) -> (Option<Result<ObjectId, ImportError>>, Duration, Duration) {
-        let age = self.started.elapsed();
-        (self.result.lock().clone(), age, self.duration.get().copied().unwrap_or(age))
+    /// Returns the result and the running time, without keeping the import alive.
+    pub fn observe(&self) -> (Option<Result<ObjectId, ImportError>>, Duration) {
+        (self.result.lock().clone(), self.duration.get().copied().unwrap_or_else(|| self.started.elapsed()))
     }
 
     /// Describes the current retry delay of the server, for the user.

@@ -53,7 +53,7 @@ impl Unsaved {
         state.entries.insert(key, value);
         state.added += 1;
         if state.added == 1 {
-            velo_runtime::spawn(Arc::clone(self).save_until_quiet());
+            velo_runtime::spawn_shared(Arc::clone(self).save_until_quiet());
         }
     }
 

@@ -162,7 +162,7 @@ impl Reads {
                 return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", message));
             }
             if !self.is_expiring.swap(true, Relaxed) {
-                velo_runtime::spawn(expire(Arc::downgrade(self)));
+                velo_runtime::spawn_shared(expire(Arc::downgrade(self)));
             }
         }
         let session = sessions

@@ -427,7 +427,9 @@ impl Transfers {
         if error.code == ErrorCode::Full
             && let Some(unfinished) = self.wants.make_space(&blob, self.is_on_demand(&blob))
         {
-            tracing::debug!(%blob, "a partial file has run out of space: continuing in another");
+            self.span_of(blob).in_scope(
+                || tracing::debug!(%blob, "a partial file has run out of space: continuing in another"),
+            );
             self.restart(now, swarm, blob, None);
             if let Some(restriction) = self.wants.get_mut(&blob).and_then(|want| want.restriction.as_mut()) {
                 restriction.early = unfinished;
@@ -441,7 +443,8 @@ impl Transfers {
             Some((staging, moves)) if *moves < MAX_DISK_MOVES && staging.abandon().is_ok() => *moves += 1,
             _ => return self.fail_blob(now, swarm, blob, &error),
         }
-        tracing::warn!(%blob, %error, "restarting the blob's transfer on another disk");
+        let span = self.span_of(blob);
+        span.in_scope(|| tracing::warn!(%blob, %error, "restarting the blob's transfer on another disk"));
         self.restart(now, swarm, blob, None);
     }
 

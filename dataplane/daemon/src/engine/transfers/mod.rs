@@ -86,6 +86,11 @@ impl Transfers {
         &self.wants
     }
 
+    /// Creates the span for a line about a blob.
+    fn span_of(&self, blob: BlobId) -> tracing::Span {
+        self.jobs.span_of(self.wants.jobs_of(&blob))
+    }
+
     pub(super) fn is_waiting_for_store(&self) -> bool {
         let in_store = |blob| matches!(self.wants.stage(blob), Some(Stage::Opening | Stage::Committing));
         self.wants.admitted().any(in_store) || self.jobs.has_unread_tables()

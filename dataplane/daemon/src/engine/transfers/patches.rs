@@ -112,6 +112,7 @@ impl Transfers {
         if let Some(want) = self.wants.get_mut(&blob)
             && want.patch.take().is_some()
         {
+            let _entered = self.jobs.span_of(&want.jobs).entered();
             tracing::info!(%blob, "cannot build a pack from local files; fetching the rest of it");
             want.gaps.clear();
         }

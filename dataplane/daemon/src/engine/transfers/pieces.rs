@@ -107,6 +107,7 @@ impl Transfers {
         let discarded = std::mem::replace(&mut want.target, want.single_piece_target.clone());
         let staging = discarded.and_then(|target| target.staging());
         if let Some(Err(error)) = staging.map(|staging| staging.abandon()) {
+            let _entered = self.span_of(blob).entered();
             tracing::warn!("cannot discard the received part of {blob}: {error}");
         }
         swarm.reads.remove_pieces_of(blob);
@@ -218,7 +219,9 @@ impl Transfers {
         blob: BlobId,
         reason: DropReason,
     ) {
-        tracing::info!(%blob, peer = node.short(), ?reason, "stopped requesting a blob from a peer");
+        self.span_of(blob).in_scope(|| {
+            tracing::info!(%blob, peer = node.short(), ?reason, "stopped requesting a blob from a peer");
+        });
         self.report_failed_holder(node, blob);
         self.record_drop_reason(node, blob, reason);
         // Invalid pieces and outboards are counted in `blame`.
@@ -255,6 +258,7 @@ impl Transfers {
         let reason =
             if accusation == Accusation::Outboard { DropReason::BadOutboard } else { DropReason::BadPiece };
         self.record_drop_reason(node, blob, reason);
+        let _entered = self.span_of(blob).entered();
         let metrics = &self.shared.metrics;
         match accusation {
             Accusation::Piece { index } => {

@@ -44,7 +44,9 @@ impl Turns {
         if (rivals.is_empty() && !is_stale) || job.parkings == MAX_PARKINGS {
             return false;
         }
-        tracing::info!(job = id, ?rivals, "the store is full: this transfer waits for others");
+        job.span().in_scope(|| {
+            tracing::info!(job = id, ?rivals, "the store is full: this transfer waits for others")
+        });
         self.record_release(now, job);
         self.parked.insert(id, rivals);
         true

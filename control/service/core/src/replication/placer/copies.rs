@@ -65,7 +65,7 @@ impl Placer {
         loop {
             let Some((id, urgency)) = self.replication.keeper.lock().poll_fetch(now()) else { return };
             let this = Arc::clone(self);
-            velo_runtime::spawn(async move {
+            velo_runtime::spawn_shared(async move {
                 let outcome = catch_panic(Box::pin(this.fetch(id, urgency))).await;
                 let outcome = outcome.unwrap_or_else(|panic| Err(Failure::other(panic)));
                 let is_repetition = {

@@ -55,7 +55,7 @@ impl From<&JobStatus> for Observation {
 
 impl From<&Import> for Observation {
     fn from(import: &Import) -> Self {
-        let (result, age, elapsed) = import.observe();
+        let (result, elapsed) = import.observe();
         let is_on_demand = import.listed.get().is_some();
         let error = result.as_ref().and_then(|result| result.as_ref().err());
         let state = match error.map(|error| error.code()) {
@@ -66,7 +66,7 @@ impl From<&Import> for Observation {
             Some(_) => JobPhase::Failed,
         };
         let view = Transfer {
-            job: now_ms().saturating_sub(age.as_millis() as u64),
+            job: import.started_ms,
             kind: TransferKind::Import,
             what: redact_url(&import.url),
             caller: import.caller.get().cloned(),
