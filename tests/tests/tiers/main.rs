@@ -13,6 +13,7 @@ mod failed_downloads;
 mod failing_origin;
 mod imports;
 mod listings;
+mod logs;
 mod origin;
 mod outages;
 mod packages;
