@@ -11,7 +11,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   initContainers:
     - name: model
-      image: velo:0.17.0
+      image: velo:0.18.0
       # After a reboot this runs again. --delete removes the files of the version before.
       args: [get, --delete, "models/llama-3:prod", /models/llama-3]
       envFrom:

@@ -21,7 +21,7 @@ spec:
             - {name: output, mountPath: /output}
       containers:
         - name: publish
-          image: velo:0.17.0
+          image: velo:0.18.0
           args: [put, /output, --name, "$(NAMESPACE)/tuned"]
           envFrom:
             - configMapRef: {name: velo-client}

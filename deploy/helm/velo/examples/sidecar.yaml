@@ -15,7 +15,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   initContainers:
     - name: join
-      image: velo:0.17.0
+      image: velo:0.18.0
       # Status 4 means that the authority does not answer, as during its restart.
       command: [sh, -c, 'until velo cluster join "$AUTHORITY"; do [ $? = 4 ] || exit 1; sleep 2; done']
       env:
@@ -27,7 +27,7 @@ spec:
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
     - name: velo
-      image: velo:0.17.0
+      image: velo:0.18.0
       restartPolicy: Always
       args: [up, --set, node.ephemeral=true]
       startupProbe:
@@ -42,7 +42,7 @@ spec:
         # The node writes and serves the model here. Otherwise it would keep a second copy.
         - {name: models, mountPath: /models}
     - name: model
-      image: velo:0.17.0
+      image: velo:0.18.0
       # After a reboot this runs again. --delete removes the files of the version before.
       args: [get, --delete, "models/llama-3:prod", /models/llama-3]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
