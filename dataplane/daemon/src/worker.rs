@@ -24,10 +24,10 @@ use crate::worker_stats::WorkerStats;
 const COMMAND_BATCH: usize = 64;
 /// A busy worker publishes its counters after this many iterations.
 const PUBLISH_ITERATIONS: u32 = 64;
-/// Interval for publishing the health of paths.
+/// The time after work at which the health of paths is published, even if the worker is idle by then.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest sleep after recent work, so that counters are published, and the longest one otherwise.
-const MAX_SLEEP: Duration = Duration::from_millis(500);
+/// The longest sleep after recent work, so that the health is published, and the longest one otherwise.
+const MAX_SLEEP: Duration = HEALTH_INTERVAL;
 const IDLE_SLEEP: Duration = Duration::from_secs(5);
 /// Time that an idle worker spins before sleeping, if it has its own core. Waking a sleeping worker costs the
 /// sender several microseconds in a virtual machine.
@@ -117,7 +117,7 @@ impl Worker {
         let mut last_empty_poll: Option<Instant> = None;
         let mut iterations = 0u32;
         let mut paths = HashMap::new();
-        let mut health_published_at = Instant::now();
+        let mut health_due_at: Option<Instant> = None;
         let mut failed = false;
         loop {
             let mut work = self.commands.pop_batch(&mut commands, COMMAND_BATCH);
@@ -138,12 +138,12 @@ impl Worker {
             iterations = iterations.wrapping_add(1);
             if iterations.is_multiple_of(PUBLISH_ITERATIONS) {
                 self.stats.publish(&*self.fabric, now);
-                if now.duration_since(health_published_at) >= HEALTH_INTERVAL {
-                    health_published_at = now;
-                    self.publish_health(&paths);
-                }
+            }
+            if health_due_at.take_if(|due_at| now >= *due_at).is_some() {
+                self.publish_health(&paths);
             }
             if work > 0 {
+                health_due_at.get_or_insert_with(|| now + HEALTH_INTERVAL);
                 if let Some(since) = idle_since.take() {
                     self.stats.record_idle(now.duration_since(since), true);
                 }

@@ -115,18 +115,22 @@ fn udp_carries_reads_in_both_directions() {
     let network = Network::default();
     let a = Node::start(&network, 1);
     let b = Node::start(&network, 2);
-    let first = content(1, 24 * MIB);
-    let second = content(2, 24 * MIB);
+    // Reads take TCP until the paths are validated.
+    b.complete(b.pull_blob(a.put(&content(3, 1000)), &[a.id]));
+    for (node, peer) in [(&a, &b), (&b, &a)] {
+        eventually("UDP is chosen", || traffic(node, peer.id).fabric == Fabric::Udp);
+        eventually("an idle worker tells the round trip", || traffic(node, peer.id).rtt_us > Some(0));
+    }
+    let first = content(1, 8 * MIB);
+    let second = content(2, 8 * MIB);
     let first_id = a.put(&first);
     let second_id = b.put(&second);
     b.complete(b.pull_blob(first_id, &[a.id]));
     a.complete(a.pull_blob(second_id, &[b.id]));
     assert!(b.read(&first_id) == first && a.read(&second_id) == second);
     for (node, peer) in [(&a, &b), (&b, &a)] {
-        eventually("all is counted", || received(node, "udp") + received(node, "tcp") >= 24 * MIB as u64);
-        assert!(received(node, "udp") > 0);
+        eventually("all is counted", || received(node, "udp") >= 8 * MIB as u64);
         assert_eq!(traffic(node, peer.id).fabric, Fabric::Udp);
-        eventually("the round trip is told", || traffic(node, peer.id).rtt_us.is_some_and(|us| us > 0));
     }
     assert_eq!(received(&a, "tcp"), 0, "the paths were there already");
 }
