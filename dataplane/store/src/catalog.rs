@@ -233,21 +233,21 @@ impl Catalog {
         Ok(IndexEntry { id, record, contents })
     }
 
-    /// Moves a damaged file to `quarantine/` if it exists. Does not update the index.
-    pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<(), StoreError> {
+    /// Moves a damaged file to `quarantine/`, and returns whether it existed. Does not update the index.
+    pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<bool, StoreError> {
         // Nothing would ever free the memory of a quarantined file.
         self.delete_from_memory(id)?;
         let path = self.path(id, record);
-        match fs::rename(&path, self.volume(record).dir.quarantine_path(id)) {
-            Ok(()) => _ = self.shared.counts.quarantined.fetch_add(1, Relaxed),
-            Err(error) if error.kind() == ErrorKind::NotFound && !exists(&path)? => {}
+        let existed = match fs::rename(&path, self.volume(record).dir.quarantine_path(id)) {
+            Ok(()) => true,
+            Err(error) if error.kind() == ErrorKind::NotFound && !exists(&path)? => false,
             Err(error) => return Err(error).at(&path),
-        }
+        };
         // Close after the rename, or a reader could put the file back into the cache.
         self.files.close(id);
         // A leftover outboard is harmless, because outboards are validated on each read.
         let _ = remove_file(&self.outboard_path(id, record));
-        Ok(())
+        Ok(existed)
     }
 
     pub fn delete_unindexed(&self, volume: &Volume, id: &BlobId, kind: FileKind) -> Result<(), StoreError> {

@@ -391,8 +391,11 @@ impl Verifier {
             if record.kind == FileKind::Pack { self.catalog.index.contents(&id)? } else { Vec::new() };
         let removed_files = [IndexEntry { id, record, contents }];
         // Move the file first, or an index rebuild would accept it again.
-        self.catalog.quarantine(&id, &record)?;
-        self.catalog.index.remove(&removed_files).inspect_err(|_| self.catalog.mark_stale())?;
+        let existed = self.catalog.quarantine(&id, &record)?;
+        let removed = self.catalog.index.remove(&removed_files);
+        // A command that has seen the file in the index tells damage from deletion by a rise of this count.
+        self.shared.counts.quarantined.fetch_add(existed.into(), Relaxed);
+        removed.inspect_err(|_| self.catalog.mark_stale())?;
         let space = &self.catalog.volume(&record).space;
         space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
         let pinned = self.pins.protects(&id);

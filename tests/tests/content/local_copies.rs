@@ -61,9 +61,27 @@ fn lost_content_has_the_released_exit_status() {
         let file = dir.join("a.bin");
         let id = put(node, if is_tree { &dir } else { &file });
         let stored = stored(node, blob_of(&file));
-        if status == 3 { fs::remove_file(stored) } else { fs::write(stored, b"short") }.expect("writable");
+        if status == 3 {
+            fs::remove_file(stored).expect("removable");
+        } else {
+            // The length stays, because the node might find a truncated file before the command does.
+            let stored = fs::File::options().write(true).open(stored).expect("writable");
+            stored.write_all_at(b"damage", 100).expect("written");
+        }
         error_of(node, &["get", "--wait", "200ms", &id, text(&dir.with_extension("out"))], status);
     }
+}
+
+#[test]
+fn content_that_the_node_has_discarded_before_is_unreachable() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let dir = version(&cluster, 1, &["a.bin"]);
+    let id = put(node, &dir);
+    let blob = blob_of(&dir.join("a.bin"));
+    fs::write(stored(node, blob), b"short").expect("writable");
+    node.socket().open(blob, false).expect_err("the file is truncated");
+    error_of(node, &["get", "--wait", "200ms", &id, text(&cluster.path("out"))], 4);
 }
 
 #[test]

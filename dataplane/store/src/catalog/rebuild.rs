@@ -169,8 +169,8 @@ impl Catalog {
             let id = file.id;
             if bases.iter().any(|((_, number), bases)| *number == volume.number && bases.contains(&id)) {
                 entries.push(file);
-            } else {
-                self.quarantine(&id, &file.record)?;
+            } else if self.quarantine(&id, &file.record)? {
+                self.shared.counts.quarantined.fetch_add(1, Relaxed);
             }
             damaged.push(id);
         }
