@@ -150,7 +150,8 @@ pub fn s3() -> Option<Service> {
     let python = python(&["moto[server]"])?;
     let service = Service::start(|port| {
         let mut command = Command::new(&python);
-        command.args(["-m", "moto.server", "-H", "127.0.0.1", "-p", &port.to_string()]);
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/s3_server.py"));
+        command.args(["-H", "127.0.0.1", "-p", &port.to_string()]);
         command
     });
     let made = http("PUT", &format!("{}/models", service.url()), &[], b"");
@@ -200,7 +201,7 @@ pub fn seaweedfs(program: &Path, dir: &Path) -> Service {
 pub const S3_KEY: &str = "tests";
 
 /// Starts the S3 server s3s-fs, from crates.io, with the directories in `root` as buckets. Unlike moto, it
-/// serves a range of an uploaded object without reading the whole object.
+/// keeps no object in memory.
 pub fn s3_of_files(root: &Path) -> Option<Service> {
     let home = target()?.join("s3s-fs");
     let program = home.join("bin/s3s-fs");

@@ -5,32 +5,29 @@ use std::process::Child;
 
 use rustix::process::{Pid, Signal, kill_process};
 use velo_tests::content::{random_file, same_file};
-use velo_tests::services::{Service, http, nginx, nginx_sent_bytes, python, s3, s3_endpoint};
+use velo_tests::services::{Service, nginx, nginx_sent_bytes, python, s3_endpoint};
 use velo_tests::{Cluster, wait_until};
 
 use super::{READER, endpoint, script, text};
 
 const BYTES: u64 = 200 << 20;
 
-/// A bucket with one object, behind a link that is slow enough for a kill in the middle.
+/// A bucket with one object, which is slow enough for a kill in the middle. A web server can serve its ranges.
 struct SlowBucket {
     file: PathBuf,
     scratch: tempfile::TempDir,
-    link: Service,
-    _bucket: Service,
+    server: Service,
 }
 
 impl SlowBucket {
     fn new() -> Option<Self> {
-        let bucket = s3()?;
         let scratch = tempfile::tempdir().expect("a folder");
-        let file = scratch.path().join("weights");
+        let root = scratch.path().join("buckets");
+        let file = root.join("models/weights");
+        std::fs::create_dir_all(root.join("models")).expect("a folder");
         random_file(&file, 1, BYTES);
-        let content = std::fs::read(&file).expect("it was written just now");
-        assert_eq!(http("PUT", &format!("{}/models/weights", bucket.url()), &[], &content).0, 200);
-        let more = format!("proxy_pass {}; limit_rate 8m;", bucket.url());
-        let link = nginx(scratch.path(), scratch.path(), &more)?;
-        Some(Self { file, scratch, link, _bucket: bucket })
+        let server = nginx(&root, scratch.path(), "limit_rate 2m;")?;
+        Some(Self { file, scratch, server })
     }
 
     fn sent_bytes(&self) -> u64 {
@@ -53,7 +50,7 @@ fn finish(cluster: &Cluster, index: usize, (mut client, dest): (Child, PathBuf),
 #[test]
 fn a_client_gets_its_object_although_velod_is_killed_meanwhile() {
     let (Some(bucket), Some(python)) = (SlowBucket::new(), python(&["boto3"])) else { return };
-    let cluster = Cluster::start_with(1, &s3_endpoint(&bucket.link, READER));
+    let cluster = Cluster::start_with(1, &s3_endpoint(&bucket.server, READER));
     let client = download(&cluster, &python, 0);
     wait_until("a quarter has been read", || bucket.sent_bytes() > BYTES / 4);
     let velod = Pid::from_raw(cluster.nodes[0].velod_pid()).expect("a process id");
@@ -64,7 +61,7 @@ fn a_client_gets_its_object_although_velod_is_killed_meanwhile() {
 #[test]
 fn others_take_over_when_the_node_is_killed_that_reads_the_bucket() {
     let (Some(bucket), Some(python)) = (SlowBucket::new(), python(&["boto3"])) else { return };
-    let mut cluster = Cluster::start_with(3, &s3_endpoint(&bucket.link, READER));
+    let mut cluster = Cluster::start_with(3, &s3_endpoint(&bucket.server, READER));
     let mut clients: Vec<_> = (0..3).map(|index| Some(download(&cluster, &python, index))).collect();
     wait_until("a quarter has been read", || bucket.sent_bytes() > BYTES / 4);
     let read = |index: &usize| cluster.nodes[*index].metric("velo_control_origin_read_bytes_total");
