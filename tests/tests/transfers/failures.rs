@@ -9,9 +9,7 @@ use velo_socket::JobState;
 use velo_tests::content::{random_file, same_file};
 use velo_tests::damage::damage_silently;
 use velo_tests::local::{finish, have, job as job_status, pull};
-use velo_tests::{Cluster, Node, Settings, text, wait_until};
-
-const BYTES: u64 = 384 << 20;
+use velo_tests::{Cluster, Node, Settings, full, text, wait_until};
 
 velo_tests::over_each_fabric!(
     a_killed_receiver_resumes,
@@ -30,10 +28,21 @@ fn node_id(node: &Node) -> NodeId {
     node.id().parse().expect("a node id")
 }
 
+/// The size of a transfer that a fault interrupts.
+fn long_bytes() -> u64 {
+    if full() { 384 << 20 } else { 48 << 20 }
+}
+
+/// Starts nodes that take seconds for [`long_bytes`]. Only the full run transfers at full speed.
+fn slow_cluster(fabric: &'static str, count: usize) -> Cluster {
+    let extra = if full() { "" } else { "[net.limits]\nupload = \"96Mbit/s\"\n" }.to_owned();
+    Cluster::start_with(count, &Settings { fabric: Some(fabric), extra, ..Settings::default() })
+}
+
 /// Waits until some, but not all, pieces have arrived.
 fn wait_for_the_middle(node: &Node, blob: BlobId) {
     let mut socket = node.socket();
-    wait_until("the transfer begins", || have(&mut socket, blob).is_some_and(|have| have.count() >= 16));
+    wait_until("the transfer begins", || have(&mut socket, blob).is_some_and(|have| have.count() >= 8));
 }
 
 fn kill_velod(node: &Node) {
@@ -42,9 +51,9 @@ fn kill_velod(node: &Node) {
 }
 
 fn a_killed_receiver_resumes(fabric: &'static str) {
-    let mut cluster = Cluster::over(fabric, 2);
+    let mut cluster = slow_cluster(fabric, 2);
     let source = cluster.path("source");
-    random_file(&source, 1, BYTES);
+    random_file(&source, 1, long_bytes());
     let id = put(&cluster.nodes[0], &source);
     let provider = node_id(&cluster.nodes[0]);
 
@@ -55,11 +64,11 @@ fn a_killed_receiver_resumes(fabric: &'static str) {
 
     let kept =
         have(&mut cluster.nodes[1].socket(), id.blob).expect("what had arrived is still there").count();
-    assert!(kept >= 16, "{kept} pieces survived");
+    assert!(kept >= 8, "{kept} pieces survived");
     let dest = cluster.path("dest");
     cluster.nodes[1].ok(&["get", &id.to_string(), text(&dest)]);
     assert!(same_file(&source, &dest));
-    let pieces = BYTES >> 20;
+    let pieces = long_bytes() >> 20;
     assert_eq!(cluster.nodes[1].counter("pieces_refetched_total"), 0, "no verified piece is fetched twice");
     let verified = cluster.nodes[1].counter("pieces_verified_total");
     assert!(verified <= pieces - kept, "{verified} fetched after the restart, {kept} of {pieces} were there");
@@ -67,11 +76,11 @@ fn a_killed_receiver_resumes(fabric: &'static str) {
 }
 
 fn a_killed_provider_is_replaced_by_another(fabric: &'static str) {
-    let mut cluster = Cluster::over(fabric, 3);
+    let mut cluster = slow_cluster(fabric, 3);
     let source = cluster.path("source");
-    random_file(&source, 2, BYTES);
+    random_file(&source, 2, long_bytes());
     let id = put(&cluster.nodes[0], &source);
-    cluster.nodes[1].ok(&["get", &id.to_string(), text(&cluster.path("second-copy"))]);
+    put(&cluster.nodes[1], &source);
 
     let job = {
         let mut socket = cluster.nodes[2].socket();
@@ -89,11 +98,11 @@ fn a_killed_provider_is_replaced_by_another(fabric: &'static str) {
 }
 
 fn a_stalled_provider_is_replaced_by_another(fabric: &'static str) {
-    let mut cluster = Cluster::over(fabric, 3);
+    let mut cluster = slow_cluster(fabric, 3);
     let source = cluster.path("source");
-    random_file(&source, 3, BYTES);
+    random_file(&source, 3, long_bytes());
     let id = put(&cluster.nodes[0], &source);
-    cluster.nodes[1].ok(&["get", &id.to_string(), text(&cluster.path("second-copy"))]);
+    put(&cluster.nodes[1], &source);
     let job = {
         let sources = vec![node_id(&cluster.nodes[0]), node_id(&cluster.nodes[1])];
         pull(&mut cluster.nodes[2].socket(), id, sources).expect("a job")
@@ -109,9 +118,9 @@ fn a_stalled_provider_is_replaced_by_another(fabric: &'static str) {
 }
 
 fn velod_continues_without_control(fabric: &'static str) {
-    let cluster = Cluster::over(fabric, 2);
+    let cluster = slow_cluster(fabric, 2);
     let source = cluster.path("source");
-    random_file(&source, 4, BYTES);
+    random_file(&source, 4, long_bytes());
     let id = put(&cluster.nodes[0], &source);
     let job = pull(&mut cluster.nodes[1].socket(), id, vec![node_id(&cluster.nodes[0])]).expect("a job");
     for node in &cluster.nodes {
