@@ -106,9 +106,9 @@ mod tests {
     fn a_transfer_is_nested_in_an_import_but_not_in_a_request() {
         let [text, ..] = log("info", || {
             let _request = request("GET /").entered();
-            transfer(1, &ROOTS).in_scope(|| tracing::warn!("alone"));
+            transfer(1, &ROOTS).in_scope(|| tracing::warn!(target: "velo_core", "alone"));
             let _import = import(2, "s3://a").entered();
-            transfer(3, &ROOTS).in_scope(|| tracing::warn!("nested"));
+            transfer(3, &ROOTS).in_scope(|| tracing::warn!(target: "velo_core", "nested"));
         });
         assert!(!text.contains("request"), "{text}");
         assert!(text.contains(r#" transfer{id=2 what="s3://a"}:transfer{id=3 "#), "{text}");
@@ -117,8 +117,9 @@ mod tests {
     #[test]
     fn a_name_is_short_and_has_no_control_characters() {
         let name = format!("a\n\r\x1b[2J{}", "ä".repeat(1000));
-        let [text, _, json] = log("info", || request(&name).in_scope(|| tracing::warn!("late")));
-        assert!(text.len() < 2 * MAX_NAME_BYTES, "{text}");
+        let [text, _, json] =
+            log("info", || request(&name).in_scope(|| tracing::warn!(target: "velo_core", "late")));
+        assert!((MAX_NAME_BYTES..2 * MAX_NAME_BYTES).contains(&text.len()), "{text}");
         for line in [text, json] {
             assert!(!line.trim_end().contains(char::is_control), "{line:?}");
         }
