@@ -165,7 +165,8 @@ mod tests {
     #[test]
     fn the_references_name_no_earlier_release() {
         for (name, text) in super::pages() {
-            for phrase in ["0.14.0", "0.15.0", "0.16.0", "Since 0.", "before 0.", "earlier release"] {
+            for phrase in ["0.14.0", "0.15.0", "0.16.0", "0.17.0", "Since 0.", "before 0.", "earlier release"]
+            {
                 assert!(!text.contains(phrase), "{name}: {phrase}");
             }
         }

@@ -30,7 +30,7 @@ use velo_object::NodeId;
 /// ALPN of a session.
 pub const SESSION_ALPN: &[u8] = b"velo-session/3";
 /// ALPNs of the sessions of releases before 0.16.0. Their handshake succeeds, so that both nodes can report why
-/// they get no session. Also, 0.16.0 recognises a session only if the client offers one of them.
+/// they get no session. The handshake of 0.16.0 equals that of 0.17.0, so velo-control refuses that release.
 pub(crate) const OUTDATED_SESSION_ALPNS: [&[u8]; 2] = [b"velo-session/2", b"velo-session/1"];
 /// ALPN of a data stream.
 pub const DATA_ALPN: &[u8] = b"velo-data/1";

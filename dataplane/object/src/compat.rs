@@ -10,7 +10,7 @@ pub struct Release(pub u32, pub u32);
 
 impl Release {
     /// The oldest release whose nodes work in one cluster with this one.
-    pub const OLDEST_PEER: Self = Self(0, 16);
+    pub const OLDEST_PEER: Self = Self(0, 17);
 
     /// Returns the release of this program.
     pub fn current() -> Self {

@@ -1,7 +1,5 @@
 //! `velo upgrade --check`: finds obstacles before a node is upgraded.
 
-mod kept_versions;
-
 use velo_api::{
     IdQuery, JobPhase, PeerState, PeerView, ReplicationView, RepositoryView, Severity, StatusView, routes,
 };
@@ -14,7 +12,8 @@ use velo_object::compat::Release;
 use crate::doctor::{self, Finding, Verdict};
 
 /// All releases, oldest first. Only equal or adjacent releases work in one cluster.
-const RELEASES: [Release; 4] = [Release(0, 1), Release(0, 14), Release(0, 15), Release(0, 16)];
+const RELEASES: [Release; 5] =
+    [Release(0, 1), Release(0, 14), Release(0, 15), Release(0, 16), Release(0, 17)];
 
 /// Check whether this node can be upgraded now, and list the steps to take first
 ///
@@ -90,10 +89,6 @@ fn check_running_node(control: &Control, status: &StatusView) -> anyhow::Result<
         members.into_iter().map(|(verdict, message, fix)| Finding::new(verdict, "members", message, fix)),
     );
     findings.push(check_replication(&control.send(routes::ListReplication::request(&IdQuery::default()))?));
-    // Release 0.16.0 is the only one with rules that does not copy their versions.
-    if Release::parse(&status.version) == Some(Release(0, 16)) {
-        findings.extend(kept_versions::check(control)?);
-    }
     let mut repositories = Vec::new();
     for view in control.send(routes::ListRepositories::request())? {
         if view.primary == status.node {
@@ -214,6 +209,11 @@ mod tests {
         assert!(found(Release(0, 15), "0.14.3").is_empty());
         assert!(found(Release(0, 15), "0.15.0").is_empty());
         assert!(found(Release(0, 17), "0.16.0").is_empty());
+        assert!(found(Release(0, 18), "0.17.0").is_empty());
+        assert_eq!(
+            found(Release(0, 18), "0.16.0"),
+            ["not compatible with 0.18: a; upgrade all nodes to 0.17 first"]
+        );
         assert_eq!(
             found(Release(0, 17), "0.15.0"),
             ["not compatible with 0.17: a; upgrade all nodes to 0.16 first"]

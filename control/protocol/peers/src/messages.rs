@@ -24,10 +24,10 @@ use crate::leaving::LeavingRequest;
 use crate::membership::{NetworkRequest, PathReport};
 pub use crate::message_limits::{MAX_IDS, MAX_MESSAGE_BYTES, MAX_POLICY_IDS, MAX_RECORDS, MAX_URL_BYTES};
 use crate::mirror::{MirrorRequest, MirrorResponse};
-use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile};
-use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
+use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse};
+use crate::refs::{Change, RefError, SignedState, paxos};
 use crate::replication::rollout::{RolloutRequest, RolloutResponse};
-use crate::replication::{CopyRequest, CopyResponse, CopyState, PARTITIONS, Report};
+use crate::replication::{CopyRequest, CopyResponse, CopyState, PARTITIONS};
 use crate::retention::{RetentionRequest, RetentionResponse};
 use crate::signed::Signed;
 use crate::uploads::{UploadRequest, UploadResponse};
@@ -37,8 +37,6 @@ use crate::warming::{WarmContent, WarmState, WarmingRequest};
 const VERSION: u8 = 3;
 /// Maximum number of trees in one request.
 pub const MAX_TREES: usize = 16;
-/// Maximum number of names in one page of digests.
-pub const PAGE_NAMES: usize = 1000;
 /// Maximum number of members whose overviews one member collects.
 pub const MAX_OVERVIEW_GROUP: usize = 32;
 
@@ -52,16 +50,8 @@ pub const MAX_TEST_BLOBS: u32 = 1000;
 pub enum PeerRequest {
     /// Starts anti-entropy with a summary of the caller's state. [`PeerResponse::Sync`].
     Sync(Box<SyncSummary>),
-    /// Sends one page of the caller's name digests for comparison. [`PeerResponse::Names`].
-    /// Only 0.16.0 sends it, to a node whose member record it lacks.
-    Names {
-        /// Begin after this name.
-        after: Option<RefName>,
-        /// Digests, sorted by name.
-        page: Vec<RefDigest>,
-        /// Whether the caller knows no names after these.
-        last: bool,
-    },
+    /// Reserves the number of a request of releases before 0.17.0.
+    Names,
     /// Delivers signed records. [`PeerResponse::Done`], or [`PeerResponse::Refused`].
     Push(Vec<SignedRecord>),
     /// Forwards a change of a name to its writer. [`PeerResponse::Changed`].
@@ -114,25 +104,20 @@ pub enum PeerRequest {
     },
     /// Anti-entropy of policies: the caller's hash of each partition. [`PeerResponse::Policies`].
     Policies(Vec<[u8; 8]>),
-    /// Queries the state of the callee's copies. [`PeerResponse::Copies`].
+    /// Queries the state of the callee's copies. [`PeerResponse::Copies`]. Only 0.17.0 sends this request and the next,
+    /// while its record of the callee is still from 0.16.0.
     Copies(Vec<ObjectId>),
-    /// An order to keep or release copies, from or to 0.16.0. [`PeerResponse::Done`].
+    /// An order to keep or release copies. [`PeerResponse::Done`].
     Keep {
         /// The copies to fetch and pin.
         keep: Vec<ObjectId>,
         /// The surplus copies.
         release: Vec<ObjectId>,
     },
-    /// Queries the status of policies. Only 0.16.0 sends it. [`PeerResponse::Reports`].
-    Reports(Vec<ObjectId>),
-    /// Requests that the callee read a remote file for the cluster. [`PeerResponse::Fetching`].
-    /// Only 0.16.0 sends it, to a node that it does not list as reachable.
-    Fetch {
-        /// The file and its version.
-        file: SourceFile,
-        /// The bearer token for the origin.
-        token: Option<String>,
-    },
+    /// Reserves the number of a request of releases before 0.17.0.
+    Reports,
+    /// Reserves the number of a request of releases before 0.17.0.
+    Fetch,
     /// Delivers a signed mapping from a URL to content. [`PeerResponse::Done`].
     Mapped(Signed),
     /// About a Git repository. [`PeerResponse::Repository`].
@@ -246,7 +231,7 @@ impl SyncSummary {
 pub enum SignedRecord {
     /// A member's record.
     Member(Signed),
-    /// The current record of a name. Only 0.16.0 sends it, to a node whose member record it lacks.
+    /// The record of a name, as releases before 0.17.0 sent it. It is rejected.
     Ref(Signed),
     /// A revocation list.
     Revoked(Signed),
@@ -274,13 +259,8 @@ pub enum PeerResponse {
         /// The callee's hash of all policies.
         policies: [u8; 32],
     },
-    /// Records that the caller lacks, and names that the callee wants.
-    Names {
-        /// The records for the caller to merge.
-        records: Vec<Signed>,
-        /// The names for the caller to push.
-        want: Vec<RefName>,
-    },
+    /// Reserves the number of a response of releases before 0.17.0.
+    Names,
     /// Success. Pushed records have been stored.
     Done,
     /// The new record, or why there is none.
@@ -315,8 +295,8 @@ pub enum PeerResponse {
     },
     /// One entry for each id, or `None` if the callee has nothing of it.
     Copies(Vec<Option<CopyState>>),
-    /// One entry for each id, or `None` if the callee knows no such policy.
-    Reports(Vec<Option<Report>>),
+    /// Reserves the number of a response of releases before 0.17.0.
+    Reports,
     /// The progress of reading a remote file.
     Fetching(FetchStatus),
     /// About a Git repository.
@@ -439,7 +419,6 @@ impl PeerRequest {
     pub fn within_limits(&self) -> bool {
         match self {
             Self::Sync(summary) => summary.members.len() <= crate::membership::MAX_MEMBERS,
-            Self::Names { page, .. } => page.len() <= PAGE_NAMES,
             Self::Push(records) => records.len() <= MAX_RECORDS,
             Self::Have { ids, .. } | Self::Sweep { ids, .. } => ids.len() <= MAX_IDS,
             Self::Relay(relayed) => relayed.others.len() <= crate::membership::MAX_MEMBERS,
@@ -458,8 +437,7 @@ impl PeerRequest {
             Self::Network(request) => request.within_limits(),
             Self::Overview { others, .. } => others.len() <= MAX_OVERVIEW_GROUP,
             Self::Trees(ids) => ids.len() <= MAX_TREES,
-            Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
-            Self::SpotCheck => true,
+            Self::Names | Self::Reports | Self::Fetch | Self::SpotCheck => true,
             Self::Hub(HubRequest::Report { location: HubLocation::Redirect(url), .. })
             | Self::Warm(WarmingRequest::Begin(
                 WarmContent::Url { url, .. } | WarmContent::Selection { url, .. },
@@ -473,7 +451,7 @@ impl PeerRequest {
             Self::Rollout(request) => request.within_limits(),
             Self::Retention(request) => request.within_limits(),
             Self::Copy(request) => request.within_limits(),
-            Self::Copies(ids) | Self::Reports(ids) => ids.len() <= MAX_POLICY_IDS,
+            Self::Copies(ids) => ids.len() <= MAX_POLICY_IDS,
             Self::Keep { keep, release } => keep.len().max(release.len()) <= MAX_POLICY_IDS,
             Self::Paxos(message) => message.within_limits(),
             Self::HoldAuthority(copy) => copy.within_limits(),

@@ -43,8 +43,6 @@ impl Messages for CopyRequirement {
 }
 
 impl Messages for Share {
-    const SINCE: Release = CopyRequest::SINCE;
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Copy(CopyRequest::PullShares(digests))
     }
@@ -104,8 +102,6 @@ impl Messages for PurgePart {
 }
 
 impl Messages for OrderPart {
-    const SINCE: Release = Release(0, 17);
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Retention(RetentionRequest::Order(OrderRequest::Pull(digests)))
     }
@@ -134,8 +130,6 @@ impl Messages for Placement {
 }
 
 impl Messages for BackupPolicy {
-    const SINCE: Release = Release(0, 17);
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Backup(BackupRequest::Pull(digests))
     }
@@ -166,8 +160,6 @@ impl Messages for Token {
 }
 
 impl Messages for Terms {
-    const SINCE: Release = AccessRequest::TEAMS_SINCE;
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Access(AccessRequest::PullTerms(digests))
     }
@@ -182,8 +174,6 @@ impl Messages for Terms {
 }
 
 impl Messages for Limits {
-    const SINCE: Release = AccessRequest::TEAMS_SINCE;
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Access(AccessRequest::PullLimits(digests))
     }

@@ -17,11 +17,10 @@ use velo_core::peers::CALL_TIMEOUT;
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_origin_client::current_delay;
 use velo_pacing::Backoff;
-use velo_peers::backup::{Attempt, BackupPolicy, BackupRequest, BackupResponse};
+use velo_peers::backup::{Attempt, BackupRequest, BackupResponse};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::readers::rank_readers;
 use velo_peers::refs::{RefName, Value};
-use velo_peers::table_messages::Messages as _;
 use velo_runtime::task::catch_panic;
 
 use crate::context::Context;
@@ -120,9 +119,8 @@ impl Tasks {
     pub(crate) fn members(&self) -> Vec<NodeId> {
         let cluster = &self.core.cluster;
         let roster = cluster.roster();
-        let able = roster.iter().filter(|entry| {
-            cluster.tenure(entry).is_up() && entry.member.record.runs_at_least(BackupPolicy::SINCE)
-        });
+        let able =
+            roster.iter().filter(|entry| cluster.tenure(entry).is_up() && !entry.member.record.is_outdated());
         let members: std::collections::BTreeSet<NodeId> =
             able.map(|entry| entry.member.node()).chain([cluster.node]).collect();
         members.into_iter().collect()

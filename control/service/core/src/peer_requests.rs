@@ -17,6 +17,7 @@ use velo_socket::Caller;
 
 use crate::cluster::survey::survey_members;
 use crate::loops::Loops;
+use crate::peers::CALL_TIMEOUT;
 use crate::relay;
 use crate::services::Core;
 use crate::velod::{Incoming, VelodError};
@@ -65,7 +66,7 @@ pub(crate) async fn serve_loop(layer: Arc<dyn Layer>, ready: tokio::sync::onesho
                         continue;
                     };
                     let layer = Arc::clone(&layer);
-                    velo_runtime::spawn(async move {
+                    velo_runtime::spawn_in(span_of(&call.from), async move {
                         handle_call(&*layer, call).await;
                         drop(permit);
                     });
@@ -77,6 +78,14 @@ pub(crate) async fn serve_loop(layer: Arc<dyn Layer>, ready: tokio::sync::onesho
         core.metrics.velod_up.set(0);
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+}
+
+/// Names only the sender, because a request may contain a token.
+fn span_of(sender: &Caller) -> tracing::Span {
+    velo_config::logging::spans::request(&match sender {
+        Caller::Member(node) => format!("call from {}", node.short()),
+        Caller::Unauthenticated(address) => format!("call from {address}"),
+    })
 }
 
 async fn attach(core: &Core) -> Result<tokio::sync::mpsc::Receiver<Incoming>, VelodError> {
@@ -121,7 +130,12 @@ pub async fn handle_member_request(
     if layer.core().cluster.is_revoked(&node) {
         return Err(Failure::denied("this node is revoked"));
     }
-    match decode_request(payload)? {
+    let request = decode_request(payload)?;
+    // `check_release` sends this request, and the caller's record of this node may be outdated too.
+    if !matches!(request, PeerRequest::Tables(_)) {
+        layer.core().cluster.peers().check_release(node, CALL_TIMEOUT).await?;
+    }
+    match request {
         PeerRequest::Relay(relayed) => handle_relayed(layer, node, relayed).await,
         request => layer.handle(node, request).await,
     }
@@ -172,13 +186,9 @@ impl Layer for Core {
                 }
                 Ok(self.sync.handle_sync(&peer_summary))
             }
-            PeerRequest::Names { .. } => self
-                .sync
-                .handle_names(&peer_request)
-                .ok_or_else(|| Failure::invalid("invalid request for names")),
             PeerRequest::Push(records) => {
                 let mut refused = Vec::new();
-                for (index, result) in (0..).zip(self.sync.apply_records(node, records).await) {
+                for (index, result) in (0..).zip(self.sync.apply_records(records).await) {
                     if let Err(error) = result {
                         tracing::debug!(error, from = %node.short(), "rejected an update from another node");
                         refused.push((index, Failure::other(error)));
@@ -246,7 +256,6 @@ impl Layer for Core {
             PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
             PeerRequest::Retention(inner) => self.retention.handle(inner).await,
             PeerRequest::Access(inner) => Ok(self.access.handle(inner).await?),
-            PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.placer.reports(&ids).await)),
             PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
             PeerRequest::Resolve(prefix) => {
                 self.resolver.known_ids(&prefix).await.map(PeerResponse::Ids).map_err(Failure::from)
@@ -290,10 +299,12 @@ impl Layer for Core {
                 tracing::info!(node = %node.short(), "certificate renewed");
                 Ok(PeerResponse::Certificate(certificate.to_vec()))
             }
-            // Higher layers serve these.
+            // Higher layers serve these, except for the reserved numbers.
             PeerRequest::Relay(_)
             | PeerRequest::Mapped(_)
-            | PeerRequest::Fetch { .. }
+            | PeerRequest::Names
+            | PeerRequest::Reports
+            | PeerRequest::Fetch
             | PeerRequest::SpotCheck
             | PeerRequest::Warm(_)
             | PeerRequest::Mirror(_)

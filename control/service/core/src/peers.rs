@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use velo_object::compat::Release;
 use velo_object::{ErrorCode, Failure, FailureCode, NodeId};
 use velo_peers::membership::Roster;
 use velo_peers::messages::{self, PeerRequest, PeerResponse};
@@ -38,6 +39,9 @@ pub enum PeerError {
     /// This node's certificate has expired.
     #[error("node {0} cannot be queried: the certificate of this node has expired and is being renewed")]
     Expired(String),
+    /// The peer runs this version, which is too old.
+    #[error("node {0} runs {1}, which does not work with {current}: upgrade it", current = Release::current())]
+    Outdated(String, String),
 }
 
 impl PeerError {
@@ -86,6 +90,37 @@ impl Peers {
     /// [`PeerError`].
     #[boxed]
     pub async fn request(
+        &self,
+        node: NodeId,
+        request: &PeerRequest,
+        timeout: Duration,
+    ) -> Result<PeerResponse, PeerError> {
+        self.check_release(node, timeout).await?;
+        self.exchange(node, request, timeout).await
+    }
+
+    /// Fails if a member runs 0.16.0, whose handshake equals that of 0.17.0.
+    ///
+    /// Its record may be from before an upgrade. So a member with an outdated record first gets a request that 0.16.0
+    /// cannot decode. A member without a record passes, because it must be able to deliver one.
+    pub(crate) async fn check_release(&self, node: NodeId, timeout: Duration) -> Result<(), PeerError> {
+        let Some(version) = self.outdated_version(&node) else { return Ok(()) };
+        match self.exchange(node, &PeerRequest::Tables([0; 32]), timeout).await {
+            Err(PeerError::Refused(peer, Failure { code: FailureCode::Unsupported, .. })) => {
+                Err(PeerError::Outdated(peer, version))
+            }
+            result => result.map(drop),
+        }
+    }
+
+    /// Returns the version in a member's record, if that is too old.
+    fn outdated_version(&self, node: &NodeId) -> Option<String> {
+        let roster = self.roster.lock();
+        let record = &roster.get(node)?.member.record;
+        record.is_outdated().then(|| record.software_version().to_owned())
+    }
+
+    async fn exchange(
         &self,
         node: NodeId,
         request: &PeerRequest,

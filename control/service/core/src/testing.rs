@@ -98,8 +98,8 @@ impl<L: TestLayer> Node<L> {
 
 impl AntiEntropy {
     /// Merges one record.
-    pub async fn apply_record(&self, from: NodeId, record: SignedRecord) -> Result<bool, String> {
-        self.apply_records(from, vec![record]).await.pop().expect("one result")
+    pub async fn apply_record(&self, record: SignedRecord) -> Result<bool, String> {
+        self.apply_records(vec![record]).await.pop().expect("one result")
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The keys travel as the token of the read, which no node stores. Their hash is a part of the bucket's name in the URL,
 //! which identifies listings, drafts and mappings. So what these keys have read is found only with them: the right to
-//! list a bucket does not prove the right to read it. A node of 0.16.0 finds no bucket with such a name.
+//! list a bucket does not prove the right to read it.
 
 use velo_api::{KEYS_MARK_DIGITS, KeysError, SourceKeys, split_keys_mark};
 

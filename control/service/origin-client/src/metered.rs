@@ -78,7 +78,7 @@ impl Metering {
 
     pub(super) fn file(&self, url: &str, token: Option<&str>) -> MeteredFile {
         let account = hash(&format!("{}\n{}", super::server(url), token.unwrap_or_default()));
-        // Release 0.16.0 shares its storage URLs under the hash of `url` alone, and they may be valid for one range.
+        // Members share their storage URLs under this hash, so it must not change.
         let file = hash(&format!("all ranges\n{url}"));
         let mut locations = self.locations.lock();
         if locations.len() >= MAX_LOCATIONS {

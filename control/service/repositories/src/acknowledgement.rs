@@ -65,7 +65,6 @@ impl Acknowledgements {
         &self,
         update: &VerifiedUpdate,
         replicas: &Replicas,
-        from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
         let missing = |holders: &HashSet<NodeId>| {
             let has_update = |node| holders.contains(&node);
@@ -74,9 +73,7 @@ impl Acknowledgements {
                 .find(|set| !set.has_write_quorum(has_update))
                 .map(|set| set.missing_zones(has_update).join(", "))
         };
-        // Such a node follows the log only after its push has ended.
-        self.collect(update, &replicas.nodes(), from.filter(|node| self.heads.lacks_terms(*node)), missing)
-            .await
+        self.collect(update, &replicas.nodes(), None, missing).await
     }
 
     /// Asks `nodes` until `missing` returns no more zones.
@@ -128,9 +125,7 @@ impl Acknowledgements {
     async fn poll_node(&self, node: NodeId, verified: &VerifiedUpdate) -> NodeId {
         loop {
             let name = verified.update.repository.clone();
-            let request = if verified.update.acknowledgement != Acknowledgement::Quorum
-                || self.heads.lacks_terms(node)
-            {
+            let request = if verified.update.acknowledgement != Acknowledgement::Quorum {
                 RepositoryRequest::WaitForUpdate(name, verified.position())
             } else {
                 RepositoryRequest::Acknowledge(name, verified.update.epoch, verified.position())
@@ -162,7 +157,7 @@ impl Acknowledgements {
         if let Some(damage) = repository.state.lock().damage.clone() {
             return Err(RepositoryError::Refused(damage));
         }
-        // A primary of 0.16.0 names no epoch.
+        // A primary of 0.17.0 names no epoch while its record of this node is from 0.16.0.
         if repository.needs_quorum() {
             self.check_epoch(name, epoch.unwrap_or(self.heads.get(name)?.epoch), primary)?;
         }

@@ -12,7 +12,6 @@ use velo_core::names::{ChangeError, WriteNames};
 use velo_core::peers::PeerError;
 use velo_core::sync::AntiEntropy;
 use velo_git::{Decision, Rank, RepositoryName, Term};
-use velo_object::compat::Release;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_peers::refs::{Change, CheckedRef, REPOSITORIES, RefError};
 
@@ -280,12 +279,9 @@ impl Heads {
         self.cluster.roster().get(&node).is_some_and(|entry| self.cluster.is_active(entry))
     }
 
-    /// Returns whether a node runs 0.16.0, which knows no terms.
-    pub(super) fn lacks_terms(&self, node: NodeId) -> bool {
-        self.cluster
-            .roster()
-            .get(&node)
-            .is_some_and(|entry| !entry.member.record.runs_at_least(Release(0, 17)))
+    /// Returns whether a node's record shows a release that this node refuses.
+    pub(super) fn is_outdated(&self, node: NodeId) -> bool {
+        self.cluster.is_outdated(&node)
     }
 
     /// Lists the names of nodes for a message.

@@ -117,8 +117,7 @@ impl History {
             Err(error @ (RepositoryError::NoLocalCopy(_) | RepositoryError::NoUpdate { .. })) => error,
             Err(error) => return Err(error),
         };
-        for node in self.cluster.reachable_members().into_iter().filter(|node| !self.heads.lacks_terms(*node))
-        {
+        for node in self.cluster.reachable_members() {
             let request = RepositoryRequest::Revert { name: name.clone(), sequence, is_dry_run };
             match self.client.request(node, request, REVERT_TIMEOUT).await {
                 Ok(RepositoryResponse::Reverted(count, changes)) => {

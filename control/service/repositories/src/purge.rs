@@ -93,10 +93,6 @@ impl Purges {
         let primary = self.heads.get(name)?.primary;
         let first = if primary == self.cluster.node {
             self.start(name).await?
-        } else if self.heads.lacks_terms(primary) {
-            return Err(RepositoryError::Refused(format!(
-                "the primary of `{name}` runs 0.16.0: upgrade it first"
-            )));
         } else {
             match self.client.request(primary, RepositoryRequest::Purge(name.clone()), REPACK_TIMEOUT).await {
                 Ok(RepositoryResponse::Purged(first)) => first,
@@ -125,7 +121,7 @@ impl Purges {
                     .is_none_or(|progress| progress.copy.is_some() && progress.purged < Some(first))
             });
             if Instant::now() > deadline
-                || !nodes.iter().any(|node| self.heads.is_up(*node) && !self.heads.lacks_terms(*node))
+                || !nodes.iter().any(|node| self.heads.is_up(*node) && !self.heads.is_outdated(*node))
             {
                 return Ok(nodes);
             }

@@ -87,7 +87,7 @@ impl Pushes {
             Acknowledgement::Quorum => {
                 let result = self
                     .acknowledgements
-                    .wait_for_quorum(&last, &self.quorums.recorded(repository).await?, from)
+                    .wait_for_quorum(&last, &self.quorums.recorded(repository).await?)
                     .await;
                 let refusal = result
                     .as_ref()

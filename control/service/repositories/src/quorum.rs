@@ -170,6 +170,6 @@ impl Quorums {
     /// Waits until a write quorum of a set has the log as it is now.
     async fn fill(&self, repository: &LocalRepository, set: &ReplicaSet) -> Result<(), RepositoryError> {
         let last = self.primary.own_update(repository, &mut *repository.log.lock().await).await?;
-        self.acknowledgements.wait_for_quorum(&last, &set.clone().into(), None).await
+        self.acknowledgements.wait_for_quorum(&last, &set.clone().into()).await
     }
 }

@@ -71,8 +71,7 @@ impl ReplicaStore {
             return Ok(replicas);
         }
         let ask = |node| self.client.request(node, RepositoryRequest::Replicas(id), CALL_TIMEOUT);
-        let mut nodes = self.cluster.reachable_members();
-        nodes.retain(|node| !self.heads.lacks_terms(*node));
+        let nodes = self.cluster.reachable_members();
         let mut responses =
             futures_util::stream::iter(nodes).map(ask).buffer_unordered(MAX_CONCURRENT_REQUESTS);
         while let Some(response) = responses.next().await {
@@ -95,8 +94,8 @@ impl ReplicaStore {
         self.save(replicas.clone()).await?;
         let store = |node| async move {
             let request = RepositoryRequest::StoreReplicas(replicas.clone());
-            let needs_none = node == self.cluster.node || self.heads.lacks_terms(node);
-            (needs_none || self.client.request(node, request, CALL_TIMEOUT).await.is_ok()).then_some(node)
+            (node == self.cluster.node || self.client.request(node, request, CALL_TIMEOUT).await.is_ok())
+                .then_some(node)
         };
         let mut responses = FuturesUnordered::from_iter(replicas.nodes().into_iter().map(store));
         let set = replicas.next.as_ref().unwrap_or(&replicas.current);

@@ -95,19 +95,11 @@ impl Succession {
     }
 
     async fn replace_primary(&self, name: &RepositoryName, successors: &Successors) -> Result<(), Failure> {
-        let replicas = self.replicas(name, successors).await?;
-        let nodes = Vec::from_iter(
-            replicas.iter().map(|(node, _)| *node).filter(|node| successors.is_upgraded(node)),
-        );
+        let nodes = Vec::from_iter(self.replicas(name, successors).await?.into_iter().map(|(node, _)| node));
         if nodes.is_empty() {
-            return Err(Failure::unavailable(match replicas.first() {
-                Some((node, _)) => format!(
-                    "run `velo repo promote {name}` on {}, which has 0.16.0",
-                    self.heads.describe_node(node)
-                ),
-                None => "no remaining node has a replica: add one in its zones, or remove the repository"
-                    .to_owned(),
-            }));
+            return Err(Failure::unavailable(
+                "no remaining node has a replica: add one in its zones, or remove the repository",
+            ));
         }
         if !name.is_mirror() {
             self.cluster.peers().velod.metadata_put(TABLE, name.base().as_bytes(), Some(Vec::new())).await?;
@@ -130,7 +122,7 @@ impl Succession {
         primary: NodeId,
         successors: &Successors,
     ) -> Result<(), Failure> {
-        if let Some(id) = self.heads.term(name).0.replicas.filter(|_| !self.heads.lacks_terms(primary))
+        if let Some(id) = self.heads.term(name).0.replicas
             && self.takeovers.quorums.replicas.get(id).await?.nodes().contains(&self.cluster.node)
         {
             return Err(Failure::unavailable(format!(

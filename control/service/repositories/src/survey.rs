@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use velo_git::{Rank, RepositoryName};
+use velo_git::RepositoryName;
 use velo_object::{Failure, NodeId, plural};
 use velo_peers::payloads::{CopyStatus, Progress, RepositoryRequest, RepositoryResponse};
 
@@ -53,7 +53,7 @@ impl Survey {
             return None;
         }
         state.last_scan.take_if(|_| !is_untouched);
-        // A damaged copy reports sequence 0, so that a failover of 0.16.0 skips it.
+        // A damaged copy reports sequence 0, so that it is never chosen as a successor.
         let sequence = if state.damage.is_some() { 0 } else { state.sequence };
         let lost = state.lost_refs.map(|(missing, total)| {
             let total = plural::count(total as u64, "ref");
@@ -132,23 +132,9 @@ impl Survey {
         if node == self.node {
             return Ok(self.local(name));
         }
-        let request = match self.heads.lacks_terms(node) {
-            true => RepositoryRequest::CopyStatus(name.clone()),
-            false => RepositoryRequest::Progress(name.clone(), epoch),
-        };
+        let request = RepositoryRequest::Progress(name.clone(), epoch);
         match self.client.request(node, request, timeout).await? {
             RepositoryResponse::Progress(progress) => Ok(*progress),
-            // Release 0.16.0 reports only a sequence number.
-            RepositoryResponse::CopyStatus(copy) => {
-                let own = self.local(name);
-                let log_epoch = own.applied.map_or(own.head.0, |rank| rank.epoch);
-                let applied = copy
-                    .as_ref()
-                    .filter(|copy| copy.sequence > 0)
-                    .map(|copy| Rank { epoch: log_epoch, sequence: copy.sequence });
-                let is_confirmed_primary = self.heads.get(name)?.primary == node;
-                Ok(Progress { copy, term_epoch: epoch, applied, is_confirmed_primary, ..Progress::default() })
-            }
             _ => Err(Failure::unavailable("unexpected response")),
         }
     }

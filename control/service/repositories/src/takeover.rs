@@ -223,7 +223,8 @@ last.update.sequence, self.heads.list_nodes(nodes.into_iter()))))
                     .request(primary, RepositoryRequest::HandOver(name.clone()), LOG_WRITE_TIMEOUT)
                     .await
             }
-            Err(_) if self.elections.needs_quorum(repository) && !self.heads.lacks_terms(primary) => {
+            // A refused primary of 0.16.0 knows no terms, so an election would not stop it.
+            Err(_) if self.elections.needs_quorum(repository) && !self.heads.is_outdated(primary) => {
                 return Ok(None);
             }
             failed => failed,

@@ -91,9 +91,6 @@ impl Layer for UpstreamServices {
             PeerRequest::Mapped(signed) => {
                 self.imports.mappings.accept(vec![signed]).await.map(|()| PeerResponse::Done)
             }
-            PeerRequest::Fetch { file, token } => {
-                Ok(PeerResponse::Fetching(self.imports.handle_fetch(file, token).await))
-            }
             PeerRequest::Warm(WarmingRequest::Begin(_)) if self.warming.is_drained() => {
                 Ok(PeerResponse::Drained)
             }

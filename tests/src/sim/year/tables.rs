@@ -6,7 +6,6 @@ use velo_authority::{MergeOutcome, Revocations};
 use velo_object::NodeId;
 use velo_peers::mapping;
 use velo_peers::membership::{CheckedMember, Liveness, PeerState, Roster, RosterEntry};
-use velo_peers::messages::PAGE_NAMES;
 use velo_peers::refs::{CheckedRef, Refs};
 use velo_peers::replication::{CopyRequirement, Policies};
 use velo_peers::signed::Signed;
@@ -15,6 +14,9 @@ use velo_peers::table::{CheckedRecord, Page, Repair};
 use super::CLUSTER;
 use super::usage::Table;
 use crate::sim::heap::{Account, charge};
+
+/// Number of names that two nodes compare at a time.
+const PAGE_NAMES: usize = 1000;
 
 /// velo-control appends a seal to each member, name and policy in the metadata database.
 const SEAL: [u8; 16] = [0; 16];

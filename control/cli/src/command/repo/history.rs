@@ -102,7 +102,7 @@ fn purge(node: &Node, name: &RepositoryName, is_confirmed: bool) -> anyhow::Resu
     let unconfirmed = send(node, name, &RepositoryAction::Purge {})?.unconfirmed;
     let warning = (!unconfirmed.is_empty()).then(|| {
         let nodes = output::name_list(unconfirmed.iter().map(String::as_str));
-        format!("the purge is not confirmed by {nodes}: each erases its copy when it has caught up, or for 0.16.0 after its upgrade. Repeat the command to check")
+        format!("the purge is not confirmed by {nodes}: each erases its copy when it has caught up. Repeat the command to check")
     });
     node.output.result_with_status(
         &json!({ "unconfirmed": unconfirmed }),

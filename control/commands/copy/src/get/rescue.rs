@@ -7,7 +7,6 @@ use std::os::fd::AsFd as _;
 
 use anyhow::Context;
 use velo_api::{LastFile, LastFilesRequest, routes};
-use velo_context::exit;
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_context::progress::Progress;
@@ -37,11 +36,8 @@ impl LastFiles {
     fn find(node: &Node, velod: &mut Client, sizes: BTreeSet<u64>) -> anyhow::Result<Self> {
         let request =
             routes::FindLastFiles::request(&LastFilesRequest { sizes_bytes: Vec::from_iter(sizes) });
-        let files = match node.control().and_then(|control| control.send_long(request)) {
-            Ok(files) => files,
-            // A node of 0.16.0 lacks the route.
-            Err(error) if exit::status(&error) == exit::NOT_FOUND => velo_api::LastFiles::default(),
-            Err(_) => return Ok(Self::Unknown),
+        let Ok(files) = node.control().and_then(|control| control.send_long(request)) else {
+            return Ok(Self::Unknown);
         };
         let parse = |id: &String| id.parse().map(|id: ObjectId| id.blob);
         for batch in files.cached.chunks(HOLD_BATCH) {

@@ -58,13 +58,6 @@ impl Listed {
         interrupt: &Interrupt,
     ) -> anyhow::Result<Option<Self>> {
         let control = node.control()?;
-        // A node of release 0.16.0 takes no plans.
-        if control
-            .send(routes::PlanRead::request("probe", &ReadPlan::default()))
-            .is_err_and(|error| exit::status(&error) == exit::NOT_FOUND)
-        {
-            return Ok(None);
-        }
         let attempt = |hub, token| {
             let request = ImportRequest {
                 url: url.to_owned(),

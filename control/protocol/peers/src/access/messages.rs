@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use velo_object::ObjectId;
-use velo_object::compat::Release;
 
 use super::{Pinned, Scope, Token, TokenId};
 use crate::refs::RefName;
@@ -39,7 +38,7 @@ pub enum AccessRequest {
     PushAuthors(Vec<(RefName, Author)>),
     /// Queries the authors of a name. [`AccessResponse::Authors`].
     Authors(RefName),
-    /// Delivers terms of tokens. This and the following requests need [`Self::TEAMS_SINCE`].
+    /// Delivers terms of tokens.
     PushTerms(Vec<Signed>),
     /// Anti-entropy for terms. [`AccessResponse::Records`].
     PullTerms(Vec<Digest>),
@@ -63,9 +62,6 @@ pub enum AccessRequest {
 }
 
 impl AccessRequest {
-    /// The first release with terms and limits.
-    pub const TEAMS_SINCE: Release = Release(0, 17);
-
     pub(crate) fn may_be_relayed(&self) -> bool {
         matches!(self, Self::Push(_) | Self::PushTerms(_) | Self::PushLimits(_))
     }

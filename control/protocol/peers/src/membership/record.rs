@@ -22,7 +22,7 @@ const MAX_RECORD_BYTES: usize = 900;
 const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Interval at which a member checks whether its record is up to date.
 pub const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// The mark of a leaving member in [`MemberRecord::software`]. It precedes the role, which 0.16.0 expects at the end.
+/// The mark of a leaving member in [`MemberRecord::software`]. It precedes the role, which must be at the end.
 const LEAVING: &str = "+leaving";
 
 /// The expected lifetime of a member.
@@ -129,7 +129,7 @@ impl MemberRecord {
         Release::parse(&self.software) >= Some(release)
     }
 
-    /// Returns whether the member's release is too old for a session with this node.
+    /// Returns whether the member's release is too old to work with this node. The record may be from before an upgrade.
     pub fn is_outdated(&self) -> bool {
         !self.runs_at_least(Release::OLDEST_PEER)
     }

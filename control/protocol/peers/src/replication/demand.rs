@@ -18,7 +18,7 @@ use crate::refs::RefName;
 pub enum Purpose {
     /// The id has a policy.
     Policy,
-    /// The id has a policy that ends with a version. Release 0.16.0 does not know it.
+    /// The id has a policy that ends with a version.
     Bound,
     /// It is the current version of a followed name.
     Current,
@@ -61,7 +61,7 @@ impl Placement {
     }
 
     /// Returns the members that fetch each version of a name without an order. Free space is ignored, or they would
-    /// change with each version. Release 0.16.0 chooses the same ones.
+    /// change with each version. All releases must choose the same ones.
     pub fn preferred(&self, name: &RefName, set_ms: u64, members: &Members) -> Vec<NodeId> {
         let eligible = self.eligible(set_ms, members);
         let Targets::Copies(requirement) = &self.targets else {

@@ -2,16 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use velo_object::compat::Release;
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{NodeId, ObjectId};
 use velo_order::Order as _;
 
 use super::placing::{Candidate, seed};
 use crate::membership::{MemberRecord, Tenure};
-
-/// The first release that counts and places copies in this way.
-pub(super) const FIRST_RELEASE: Release = Release(0, 17);
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,8 +24,8 @@ pub struct Member {
     pub takes_content: bool,
     /// The space that it has announced.
     pub free_bytes: u64,
-    /// Whether it runs 0.16.0, which copies only for policies of ids, and for the names that prefer it.
-    pub is_earlier_release: bool,
+    /// Whether its record shows a release that this node refuses.
+    pub is_outdated: bool,
     /// The time of its clean stop, in ms since the Unix epoch.
     pub left_ms: Option<u64>,
     /// The time of its last start. It may have lost copies in a restart that gossip has not noticed.
@@ -47,7 +43,7 @@ impl Member {
             takes_content: record.takes_content() && tenure != Tenure::Leaving,
             // A short-lived member announces no space, so only a fetch shows whether it has some.
             free_bytes: if record.is_ephemeral() { u64::MAX } else { record.available_bytes },
-            is_earlier_release: !record.runs_at_least(FIRST_RELEASE),
+            is_outdated: record.is_outdated(),
             left_ms: record.left.then_some(record.version),
             started_ms: record.started_ms,
         }
@@ -62,7 +58,7 @@ impl Member {
             is_short_lived: false,
             takes_content: true,
             free_bytes,
-            is_earlier_release: false,
+            is_outdated: false,
             left_ms: None,
             started_ms: 0,
         }
@@ -73,7 +69,7 @@ impl Member {
     }
 
     fn standing(&self) -> impl PartialEq {
-        (&self.zone, self.tenure, self.takes_content, self.is_earlier_release, self.left_ms, self.started_ms)
+        (&self.zone, self.tenure, self.takes_content, self.is_outdated, self.left_ms, self.started_ms)
     }
 }
 
@@ -146,7 +142,7 @@ impl Members {
     pub fn auditor(&self, id: &ObjectId) -> Option<NodeId> {
         // Inverted, so that the ranking differs from the one for placing copies.
         let seed = !seed(&id.blob);
-        let able = self.list.iter().filter(|(member, _)| member.tenure.is_up() && !member.is_earlier_release);
+        let able = self.list.iter().filter(|(member, _)| member.tenure.is_up() && !member.is_outdated);
         let best = able.max_by_key(|(member, key)| (member.tenure == Tenure::Permanent, weight(seed, *key)));
         best.map(|(member, _)| member.node)
     }

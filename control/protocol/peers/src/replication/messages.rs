@@ -1,7 +1,6 @@
 //! The messages about copies.
 
 use serde::{Deserialize, Serialize};
-use velo_object::compat::Release;
 use velo_object::{NodeId, ObjectId};
 
 use super::count::{CopyReport, Duty, Presence};
@@ -52,9 +51,6 @@ pub enum CopyRequest {
 }
 
 impl CopyRequest {
-    /// The first release that knows these requests.
-    pub const SINCE: Release = super::members::FIRST_RELEASE;
-
     pub(crate) fn within_limits(&self) -> bool {
         match self {
             Self::Count { ids, .. } => ids.len() <= MAX_POLICY_IDS,
@@ -80,7 +76,7 @@ pub enum CopyResponse {
     Shares(Vec<Signed>),
 }
 
-/// The state of one member's copy, as release 0.16.0 exchanges it.
+/// The state of one member's copy, in the response to [`PeerRequest::Copies`](crate::messages::PeerRequest::Copies).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyState {
     /// Whether the copy is complete.
@@ -108,24 +104,6 @@ impl From<CopyReport> for CopyState {
             failed: report.duty == Some(Duty::Failing),
             done_bytes: report.done_bytes,
             total_bytes: report.total_bytes,
-        }
-    }
-}
-
-impl From<CopyState> for CopyReport {
-    fn from(state: CopyState) -> Self {
-        let (presence, duty) = match state {
-            CopyState { kept: true, .. } => (Presence::Pinned, Some(Duty::Kept)),
-            CopyState { complete: true, .. } => (Presence::Cached, None),
-            CopyState { failed: true, .. } => (Presence::Partial, Some(Duty::Failing)),
-            CopyState { moving, .. } => (Presence::Partial, moving.then_some(Duty::Fetching)),
-        };
-        Self {
-            presence,
-            duty,
-            done_bytes: state.done_bytes,
-            total_bytes: state.total_bytes,
-            ..Self::default()
         }
     }
 }

@@ -51,10 +51,6 @@ impl Plan {
         let size_bytes = count.size_bytes();
         let is_able = |member: &&Member| {
             let node = &member.node;
-            let follows = is_current && preferred.contains(node);
-            if member.is_earlier_release && demand.purpose != Purpose::Policy && !follows {
-                return false;
-            }
             match stages.get(node) {
                 Some(_) => members.may_count(member),
                 None => {
@@ -99,15 +95,11 @@ impl Plan {
 
     /// Returns whether the demand is met without a node.
     pub(super) fn can_spare(&self, own: &NodeId, demand: &Demand, count: &CopyCount) -> bool {
-        // A member of 0.16.0 does not withdraw a copy before it releases it, and may rely on this one.
-        let is_reliable = |node: &NodeId| {
-            node != own && count.members.get(node).is_some_and(|member| !member.is_earlier_release)
-        };
         self.unplaced.is_empty()
             && usize::from(self.present()) == self.chosen.len()
             && !self.chosen.contains_key(own)
             && !(demand.purpose == Purpose::Current && demand.preferred(&count.members).contains(own))
-            && count.kept().filter(is_reliable).count() >= usize::from(demand.required())
+            && count.kept().filter(|node| node != own).count() >= usize::from(demand.required())
     }
 
     /// Describes the state of a demand for a number of copies.

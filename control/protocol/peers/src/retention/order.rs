@@ -114,7 +114,7 @@ pub enum Verdict {
 /// An order to erase content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
-    /// The content, in the form for members of 0.16.0.
+    /// The content.
     pub purge: Purge,
     /// The kind.
     pub target: Target,
@@ -130,7 +130,7 @@ pub struct Order {
     pub inferred: BTreeSet<ObjectId>,
     /// The members that may have acknowledged names without a quorum. Nothing is erased until they respond.
     pub awaited: Vec<NodeId>,
-    /// Whether a member of 0.16.0 may have content of the name that is not listed.
+    /// Whether a member may have content of the name that is not listed. Only release 0.17.0 reads it.
     pub needs_search: bool,
     /// Whether 0.16.0 wrote it, so that [`Purge::cutoff_ms`] replaces the observations.
     pub is_timed: bool,

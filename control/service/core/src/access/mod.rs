@@ -85,7 +85,7 @@ impl Access {
         let roster = self.cluster.roster();
         let mut members =
             roster.iter().filter(|entry| self.cluster.is_active(entry)).map(|entry| &entry.member.record);
-        members.find(|record| !record.runs_at_least(AccessRequest::TEAMS_SINCE)).map_or(Ok(()), |record| {
+        members.find(|record| record.is_outdated()).map_or(Ok(()), |record| {
             let reason = format!(
                 "{} runs Velo {}, which would ignore this: upgrade all nodes first",
                 record.name,

@@ -84,18 +84,12 @@ impl Prefixes {
         found.filter(|_| !is_internal(name.as_str())).map(|(prefix, ..)| prefix.clone())
     }
 
-    /// Sends a request to the other reachable members that know teams.
+    /// Sends a request to the other reachable members.
     pub fn ask_all(
         &self,
         request: PeerRequest,
     ) -> BoxStream<'static, (NodeId, Result<PeerResponse, PeerError>)> {
-        let mut members = self.cluster.reachable_members();
-        members.retain(|node| {
-            self.cluster
-                .roster()
-                .get(node)
-                .is_some_and(|entry| entry.member.record.runs_at_least(AccessRequest::TEAMS_SINCE))
-        });
+        let members = self.cluster.reachable_members();
         let call = Arc::new((self.cluster.peers(), request));
         let ask = move |node| {
             let call = Arc::clone(&call);

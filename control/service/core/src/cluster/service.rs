@@ -16,7 +16,6 @@ use velo_authority::identity::Identity;
 use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_order::Order as _;
 use velo_peers::membership::{
     Absences, CheckedMember, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry, Tenure,
@@ -394,9 +393,9 @@ impl Cluster {
         self.roster().get(node).map(|entry| entry.member.record.name.clone()).unwrap_or_default()
     }
 
-    /// Whether a member is known to run this release or a later one.
-    pub fn runs_at_least(&self, node: &NodeId, release: Release) -> bool {
-        self.roster().get(node).is_some_and(|entry| entry.member.record.runs_at_least(release))
+    /// Whether a member's record shows a release that this node refuses.
+    pub fn is_outdated(&self, node: &NodeId) -> bool {
+        self.roster().get(node).is_some_and(|entry| entry.member.record.is_outdated())
     }
 
     /// Returns a node's name, id and address for a message.

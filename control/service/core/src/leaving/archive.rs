@@ -41,13 +41,7 @@ pub async fn hand_over_archive(core: &Core, roots: &RootHandover) -> Outcome {
                 .push(Remainder::blocked(SUBJECT, "a member does not respond: see `velo peers`"));
         }
         holders.retain(|node| successors.contains(node));
-        if !holders.is_empty() && !holders.iter().any(|node| successors.is_upgraded(node)) {
-            outcome.warnings.push(format!(
-                "only nodes of 0.16.0 have {name}@{}, and may know it only as {id}",
-                value.version
-            ));
-        }
-        for node in holders.into_iter().filter(|node| successors.is_upgraded(node)) {
+        for node in holders {
             batches.entry(node).or_default().push((name.clone(), value.clone()));
         }
     }

@@ -10,7 +10,6 @@ use velo_order::Order as _;
 use velo_peers::leaving::LeavingRequest;
 use velo_peers::messages::PeerRequest;
 use velo_peers::refs::RefName;
-use velo_peers::retention::RetentionRequest;
 use velo_runtime::boxed;
 use velo_socket::{OwnedRoot, Owner};
 
@@ -196,15 +195,8 @@ impl RootHandover {
         let earlier = self.successor_of(id);
         nodes.order_by_key(|node| Some(*node) != earlier);
         let ask = |node| {
-            let request = if successors.is_upgraded(&node) {
-                PeerRequest::Leaving(LeavingRequest::Root {
-                    id,
-                    owners: postcard::to_stdvec(&owners).expect("plain data"),
-                })
-            } else {
-                PeerRequest::Retention(RetentionRequest::Fetch { id, pin: true })
-            };
-            successors.ask(node, request)
+            let owners = postcard::to_stdvec(&owners).expect("plain data");
+            successors.ask(node, PeerRequest::Leaving(LeavingRequest::Root { id, owners }))
         };
         let node = Successors::first(nodes, ask).await?;
         self.confirmed.lock().insert(id, (node, owners));

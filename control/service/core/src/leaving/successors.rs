@@ -3,11 +3,9 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use velo_object::compat::Release;
 use velo_object::{BlobId, Failure, NodeId};
 use velo_peers::membership::Tenure;
 use velo_peers::messages::{PeerRequest, PeerResponse};
-use velo_peers::retention::RetentionResponse;
 use velo_runtime::boxed;
 
 use crate::cluster::Cluster;
@@ -15,8 +13,6 @@ use crate::peers::{PUSH_TIMEOUT, PeerError, Peers};
 
 /// Maximum wait of a request for the end of the work. A waiting request takes one of few slots.
 pub const RESPONSE_TIME: Duration = Duration::from_secs(1);
-/// The first release that understands [`PeerRequest::Leaving`].
-const FIRST_RELEASE: Release = Release(0, 17);
 /// Number of members that may fail before the next pass tries again.
 const MAX_ATTEMPTS: usize = 8;
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
@@ -33,7 +29,6 @@ pub fn ensure_staying(cluster: &Cluster) -> Result<(), Failure> {
 struct Candidate {
     node: NodeId,
     is_target: bool,
-    is_upgraded: bool,
     is_in_zone: bool,
     available_bytes: u64,
 }
@@ -56,7 +51,6 @@ impl Successors {
             Candidate {
                 node: entry.member.node(),
                 is_target: record.is_target(),
-                is_upgraded: record.runs_at_least(FIRST_RELEASE),
                 is_in_zone: record.zone == cluster.profile.zone,
                 available_bytes: record.available_bytes,
             }
@@ -74,11 +68,6 @@ impl Successors {
         self.candidates.iter().any(|candidate| candidate.node == *node)
     }
 
-    /// Returns whether a node is one of them, and understands [`PeerRequest::Leaving`].
-    pub fn is_upgraded(&self, node: &NodeId) -> bool {
-        self.candidates.iter().any(|candidate| candidate.node == *node && candidate.is_upgraded)
-    }
-
     /// Returns those that take content or are among its `holders`, the best first. Different keys spread over the
     /// members with much space, and the versions of one name, which share files, stay together.
     pub fn ranked(&self, key: &str, holders: &[NodeId]) -> Vec<NodeId> {
@@ -91,7 +80,6 @@ impl Successors {
         ranked.sort_by_cached_key(|candidate| {
             Reverse((
                 candidate.is_target,
-                candidate.is_upgraded,
                 holders.contains(&candidate.node),
                 candidate.available_bytes.min(most_bytes / 2),
                 candidate.is_in_zone,
@@ -128,14 +116,8 @@ impl Successors {
     pub async fn ask(&self, node: NodeId, request: PeerRequest) -> Result<(), Failure> {
         loop {
             match self.peers.request(node, &request, PUSH_TIMEOUT).await {
-                Ok(
-                    PeerResponse::TakenOver(is_done)
-                    | PeerResponse::Retention(RetentionResponse::Fetched(is_done)),
-                ) => {
-                    if is_done {
-                        return Ok(());
-                    }
-                }
+                Ok(PeerResponse::TakenOver(true)) => return Ok(()),
+                Ok(PeerResponse::TakenOver(false)) => {}
                 Ok(_) => return Err(self.peers.unexpected(node).into()),
                 Err(error) if error.is_busy() => tokio::time::sleep(BUSY_PAUSE).await,
                 Err(PeerError::Refused(node, failure)) => {

@@ -7,9 +7,8 @@ use futures_util::{StreamExt as _, stream};
 use velo_object::{Failure, NodeId};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::paxos::{Message, Request};
-use velo_peers::refs::{CheckedRef, Merged, RefError, RefState, SignedState};
-use velo_peers::signed::Signed;
-use velo_runtime::{boxed, now_ms};
+use velo_peers::refs::{RefState, SignedState};
+use velo_runtime::boxed;
 
 use super::{Names, run_to_completion};
 use crate::peers::PeerError;
@@ -57,7 +56,8 @@ impl Names {
     }
 
     /// Handles a request of the protocol.
-    pub(crate) async fn handle_paxos(
+    #[boxed]
+    pub async fn handle_paxos(
         &self,
         from: NodeId,
         request: Message<Request, SignedState>,
@@ -80,49 +80,5 @@ impl Names {
         })
         .await
         .map_err(|error| PeerError::Names(self.cluster.describe(&node), error))
-    }
-
-    /// Merges records that come without their lineage. Returns for each whether it was new, or the reason for
-    /// its failure.
-    #[boxed]
-    pub async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
-        let cluster = self.cluster.id;
-        let count = signed.len();
-        // Verifying a thousand signatures would block the runtime for too long.
-        let checked = velo_runtime::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
-        let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
-        let mut states = Vec::new();
-        let admit = |record: Result<CheckedRef, String>| {
-            let record = record?;
-            let is_new = self.admit(from, &record)?;
-            states.extend(is_new.then(|| RefState::from(record)));
-            Ok(is_new)
-        };
-        let mut results: Vec<Result<bool, String>> = checked.into_iter().map(admit).collect();
-        if let Err(error) = self.learn(states).await {
-            results
-                .iter_mut()
-                .filter(|result| **result == Ok(true))
-                .for_each(|result| *result = Err(error.to_string()));
-        }
-        results
-    }
-
-    /// Checks that a record may be merged, and returns whether it changes the table.
-    fn admit(&self, from: NodeId, record: &CheckedRef) -> Result<bool, String> {
-        let writer = record.writer();
-        // A node with a session is a member, even if its record has not arrived yet.
-        if writer != from && !self.cluster.was_member(&writer) {
-            return Err(format!(
-                "`{}` is signed by {}, which was never a member as far as this node knows",
-                record.record.name,
-                writer.short()
-            ));
-        }
-        record.check_numbers(now_ms())?;
-        match self.refs().preview_merge(record, now_ms()) {
-            (Merged::Full, _) => Err(RefError::Full.to_string()),
-            (_, state) => Ok(state.is_some()),
-        }
     }
 }

@@ -7,9 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use velo_object::{NodeId, ObjectId};
 use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
-use velo_peers::replication::rollout::{RolloutRequest, RolloutResponse};
-use velo_peers::replication::{CopyCount, CopyReport, CopyRequest, CopyResponse, Duty, Members, Presence};
-use velo_peers::retention::{RetentionRequest, RetentionResponse};
+use velo_peers::replication::{CopyCount, CopyReport, CopyRequest, CopyResponse};
 
 use super::service::Replication;
 use crate::peers::CALL_TIMEOUT;
@@ -144,8 +142,7 @@ impl Counter {
             }
             let skipped = &silent.clone();
             let query = |(node, ids): (NodeId, Vec<ObjectId>)| async move {
-                let reports =
-                    if skipped.contains(&node) { None } else { self.query(node, &ids, mode, members).await };
+                let reports = if skipped.contains(&node) { None } else { self.query(node, &ids, mode).await };
                 (node, reports.filter(|reports| reports.len() == ids.len()), ids)
             };
             let mut replies = stream::iter(queries).map(query).buffer_unordered(CONCURRENT_QUERIES);
@@ -169,68 +166,16 @@ impl Counter {
         counts
     }
 
-    async fn request(&self, node: NodeId, request: PeerRequest, ids: usize) -> Option<PeerResponse> {
-        self.replication.peers.request(node, &request, CALL_TIMEOUT + TIME_PER_ID * ids as u32).await.ok()
-    }
-
-    async fn query(
-        &self,
-        node: NodeId,
-        ids: &[ObjectId],
-        mode: Mode,
-        members: &Members,
-    ) -> Option<Vec<Option<CopyReport>>> {
+    async fn query(&self, node: NodeId, ids: &[ObjectId], mode: Mode) -> Option<Vec<Option<CopyReport>>> {
         let is_routine = mode == Mode::Routine;
         if node == self.replication.node {
             return self.replication.reports(ids, is_routine).await.ok();
         }
-        if members.get(&node)?.is_earlier_release {
-            return self.query_earlier_release(node, ids, mode).await;
-        }
         let request = PeerRequest::Copy(CopyRequest::Count { ids: ids.to_vec(), is_routine });
-        match self.request(node, request, ids.len()).await? {
+        let timeout = CALL_TIMEOUT + TIME_PER_ID * ids.len() as u32;
+        match self.replication.peers.request(node, &request, timeout).await.ok()? {
             PeerResponse::Copy(CopyResponse::Reports(reports)) => Some(reports),
             _ => None,
         }
-    }
-
-    /// Assembles reports from the requests of 0.16.0. They show only the pins of policies.
-    async fn query_earlier_release(
-        &self,
-        node: NodeId,
-        ids: &[ObjectId],
-        mode: Mode,
-    ) -> Option<Vec<Option<CopyReport>>> {
-        let PeerResponse::Copies(states) =
-            self.request(node, PeerRequest::Copies(ids.to_vec()), ids.len()).await?
-        else {
-            return None;
-        };
-        let mut supplied = ids.to_vec();
-        if mode == Mode::Others {
-            let request = PeerRequest::Retention(RetentionRequest::Supplies(supplied));
-            supplied = match self.request(node, request, ids.len()).await? {
-                PeerResponse::Retention(RetentionResponse::Ids(ids)) => ids,
-                _ => return None,
-            };
-        }
-        let mut reports = Vec::from_iter(states.into_iter().map(|state| state.map(CopyReport::from)));
-        for (id, report) in ids.iter().zip(&mut reports) {
-            let Some(report) = report else { continue };
-            report.is_withdrawn = !supplied.contains(id);
-            let names = Vec::from_iter(self.replication.demands.lock().current_names(*id).cloned());
-            for name in names {
-                if report.presence == Presence::Cached
-                    && let PeerResponse::Rollout(RolloutResponse::State(state)) =
-                        self.request(node, PeerRequest::Rollout(RolloutRequest::State(name)), 1).await?
-                    && state.is_pinned
-                    && state.complete.is_some_and(|version| version.id == *id)
-                {
-                    report.presence = Presence::Pinned;
-                    report.duty = Some(Duty::Kept);
-                }
-            }
-        }
-        Some(reports)
     }
 }

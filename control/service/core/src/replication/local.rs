@@ -97,7 +97,7 @@ impl Replication {
             || keeper.duty(id) != Some(Duty::Kept) && self.withdrawn.lock().contains_key(id)
     }
 
-    /// Reports to a coordinator of 0.16.0. That counts every copy, so it learns only of those that may.
+    /// Responds to `PeerRequest::Copies`. Its sender counts every copy, so it learns only of those that may.
     #[boxed]
     pub async fn copy_states(&self, ids: &[ObjectId]) -> Result<Vec<Option<CopyState>>, VelodError> {
         if !self.members().counts(&self.node) {

@@ -54,7 +54,7 @@ impl Copies {
         self.replication.withdraw(ids)
     }
 
-    /// Returns the ids on whose local copies a member of 0.16.0 may rely.
+    /// Returns the ids on whose local copies another member may rely. Only 0.17.0 asks, like for `PeerRequest::Copies`.
     pub(super) async fn supplied_here(&self, mut ids: Vec<ObjectId>) -> Result<Vec<ObjectId>, VelodError> {
         let stays = self.replication.members().counts(&self.cluster.node);
         let mut reports = self.replication.reports(&ids, false).await?.into_iter();

@@ -16,7 +16,6 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::membership::{Liveness, PeerState, RosterEntry, rank_for, repair_partner};
 use velo_peers::messages::{MAX_RECORDS, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_peers::refs::Refs;
@@ -56,22 +55,15 @@ fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
     }
 }
 
-/// Merges the signed records of names.
+/// Exchanges names with other nodes.
 #[async_trait]
-pub trait RecordSink: Send + Sync {
-    /// Returns for each record whether it was new, or the reason for its failure.
-    async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
-
+pub trait NameExchange: Send + Sync {
     /// Synchronises with a node by the service's own protocol.
     async fn synchronise(&self, node: NodeId) -> Result<(), PeerError>;
 }
 
 #[async_trait]
-impl RecordSink for Arc<Names> {
-    async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
-        self.apply_refs(from, records).await
-    }
-
+impl NameExchange for Arc<Names> {
     async fn synchronise(&self, node: NodeId) -> Result<(), PeerError> {
         Names::synchronise(self, node).await
     }
@@ -83,7 +75,7 @@ pub struct AntiEntropy {
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
     refs: Arc<Mutex<Refs>>,
-    names: Box<dyn RecordSink>,
+    names: Box<dyn NameExchange>,
     /// The table whose digest is part of a [`SyncSummary`], and whose records are [`SignedRecord`]s.
     policies: ReplicatedTable<CopyRequirement>,
     /// All other tables.
@@ -96,7 +88,7 @@ impl AntiEntropy {
     pub fn new(
         cluster: Arc<Cluster>,
         refs: Arc<Mutex<Refs>>,
-        names: impl RecordSink + 'static,
+        names: impl NameExchange + 'static,
         policies: ReplicatedTable<CopyRequirement>,
         tables: Vec<Box<dyn AnyTable>>,
     ) -> Self {
@@ -158,13 +150,6 @@ impl AntiEntropy {
         PeerResponse::Sync { records: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
-    /// Responds to one page of a peer's name digests.
-    pub(crate) fn handle_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
-        let PeerRequest::Names { after, page, last } = request else { return None };
-        let (records, want) = self.refs.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
-        Some(PeerResponse::Names { records, want })
-    }
-
     /// Synchronises with one node in both directions.
     ///
     /// # Errors
@@ -199,8 +184,7 @@ impl AntiEntropy {
     /// Returns whether a node is known to have the same tables, so that they need no request each.
     async fn has_equal_tables(&self, node: NodeId) -> bool {
         let request = PeerRequest::Tables(self.tables_digest());
-        self.cluster.runs_at_least(&node, Release(0, 17))
-            && matches!(self.peers.request(node, &request, CALL_TIMEOUT).await, Ok(PeerResponse::Equal(true)))
+        matches!(self.peers.request(node, &request, CALL_TIMEOUT).await, Ok(PeerResponse::Equal(true)))
     }
 
     /// Returns whether a node is known to have the same summary.
@@ -225,7 +209,7 @@ impl AntiEntropy {
         let updates: Vec<_> = updates.into_iter().take(MAX_RECORDS + 2).collect();
         // This comes first, so that the members in the updates never count as alive.
         self.learn_deaths(node, local, &updates).await;
-        log_rejected(node, &self.apply_records(node, updates).await);
+        log_rejected(node, &self.apply_records(updates).await);
         let mut outgoing = Vec::new();
         if local.revoked_serial > revoked_serial {
             outgoing.extend(self.cluster.revocations().signed().cloned().map(SignedRecord::Revoked));
@@ -386,14 +370,9 @@ impl AntiEntropy {
     }
 
     /// Merges records from a member. Returns for each whether it was new, or the reason for its failure.
-    pub(crate) async fn apply_records(
-        &self,
-        from: NodeId,
-        updates: Vec<SignedRecord>,
-    ) -> Vec<Result<bool, String>> {
+    pub(crate) async fn apply_records(&self, updates: Vec<SignedRecord>) -> Vec<Result<bool, String>> {
         let mut results: Vec<Result<bool, String>> = vec![Ok(false); updates.len()];
         let mut members = Vec::new();
-        let mut refs = Vec::new();
         let mut policies = Vec::new();
         for (index, update) in updates.into_iter().enumerate() {
             match update {
@@ -404,20 +383,17 @@ impl AntiEntropy {
                     results[index] = self.cluster.apply_gossip_key(&signed).await
                 }
                 SignedRecord::Member(signed) => members.push((index, signed)),
-                SignedRecord::Ref(signed) => refs.push((index, signed)),
+                SignedRecord::Ref(_) => {
+                    results[index] = Err("names are exchanged with their lineage".to_owned())
+                }
                 SignedRecord::Policy(signed) => policies.push((index, signed)),
             }
         }
-        // Members come first, because names and policies need a known signer.
+        // Members come first, because policies need a known signer.
         let (indexes, members): (Vec<usize>, Vec<Signed>) = members.into_iter().unzip();
         indexes
             .into_iter()
             .zip(self.cluster.apply_members(members).await)
-            .for_each(|(index, result)| results[index] = result);
-        let (indexes, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
-        indexes
-            .into_iter()
-            .zip(self.names.merge(from, refs).await)
             .for_each(|(index, result)| results[index] = result);
         let (indexes, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
         indexes

@@ -5,7 +5,7 @@ pub(crate) mod conditions;
 mod efficiency;
 pub(crate) mod live;
 pub(crate) mod overview;
-mod problems;
+pub(crate) mod problems;
 pub(crate) mod records;
 pub(crate) mod reports;
 mod slow_peers;

@@ -7,6 +7,7 @@ use velo_api::{Problem, Severity};
 use velo_core::cluster::Cluster;
 use velo_core::velod::VelodError;
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_order::Order as _;
 use velo_peers::membership::{Liveness, PeerState, Roster, RosterEntry};
 use velo_socket::Status;
@@ -43,7 +44,7 @@ const ERROR_COUNTERS: [(&str, Severity, &str); 4] = [
 ];
 
 /// The values of the counters in [`ERROR_COUNTERS`].
-pub(super) type ErrorCounts = [u64; ERROR_COUNTERS.len()];
+pub(crate) type ErrorCounts = [u64; ERROR_COUNTERS.len()];
 
 /// Extracts the error counters.
 pub(super) fn error_counts_of(status: &Status) -> ErrorCounts {
@@ -53,7 +54,7 @@ pub(super) fn error_counts_of(status: &Status) -> ErrorCounts {
 }
 
 /// Returns all current problems, most severe first. `earlier_counts` is an earlier result of [`error_counts_of`].
-pub(super) fn find(
+pub(crate) fn find(
     cluster: &Cluster,
     services: &[Arc<dyn ReportProblems>],
     slow_peers: &[String],
@@ -84,6 +85,9 @@ pub(super) fn find(
         report(Severity::Warning, format!("the cluster is not found at {}: {remedy}", failures.join(", ")));
     }
     if let Some(text) = describe_down_members(&cluster.roster()) {
+        report(Severity::Warning, text);
+    }
+    if let Some(text) = describe_outdated_members(&cluster.roster()) {
         report(Severity::Warning, text);
     }
     if let Some(text) = describe_down_authority_holders(&cluster.roster()) {
@@ -196,6 +200,24 @@ fn describe_down_authority_holders(roster: &Roster) -> Option<String> {
             "no node that holds the cluster's authority answers ({down}): nodes cannot join, be revoked or renew their certificates. Start one of them, or \
              restore a backup with `velo cluster import`"
         ),
+    })
+}
+
+/// Describes the running members whose release is too old.
+fn describe_outdated_members(roster: &Roster) -> Option<String> {
+    let is_outdated =
+        |entry: &&RosterEntry| entry.state() == PeerState::Alive && entry.member.record.is_outdated();
+    let describe = |entry: &RosterEntry| {
+        format!("{} runs {}", roster.describe(&entry.member.node()), entry.member.record.software_version())
+    };
+    let mut members = roster.iter().filter(is_outdated).map(describe);
+    let listed = Vec::from_iter(members.by_ref().take(MAX_LISTED)).join(", ");
+    let suffix = if members.next().is_some() { ", and `velo peers --json` shows more" } else { "" };
+    (!listed.is_empty()).then(|| {
+        format!(
+            "this node refuses releases before {}, but {listed}{suffix}: upgrade them",
+            Release::OLDEST_PEER
+        )
     })
 }
 

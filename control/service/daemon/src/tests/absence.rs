@@ -221,7 +221,7 @@ async fn a_full_roster_evicts_expired_members() {
     };
     services.names.refs().restore(RefState::from(CheckedRef { record, signed }));
     assert!(!services.cluster.roster().has_capacity_for(&nodes[1].id()));
-    assert_eq!(services.sync.apply_record(nodes[1].id(), SignedRecord::Member(newcomer)).await, Ok(true));
+    assert_eq!(services.sync.apply_record(SignedRecord::Member(newcomer)).await, Ok(true));
     let roster = services.cluster.roster();
     assert!(roster.get(&nodes[1].id()).is_some() && roster.get(&services.node).is_some());
     assert!(roster.get(&writer).is_some() && roster.get(&departed_member(1).node()).is_none());
@@ -353,8 +353,7 @@ async fn the_younger_duplicate_yields() {
         .check_for_older_duplicate(new_prober(original))
         .await
         .expect("no older duplicate");
-    let received =
-        original.services.sync.apply_record(nodes[0].id(), foreign_record(original, newer.gossip())).await;
+    let received = original.services.sync.apply_record(foreign_record(original, newer.gossip())).await;
     assert_eq!(received, Ok(true));
     assert!(original.services.cluster.duplicates.has_foreign_record());
     Arc::clone(&original.services.cluster).investigate_foreign_record().await;
@@ -365,7 +364,7 @@ async fn the_younger_duplicate_yields() {
     original
         .services
         .sync
-        .apply_record(nodes[0].id(), foreign_record(original, older.gossip()))
+        .apply_record(foreign_record(original, older.gossip()))
         .await
         .expect("record applied");
     Arc::clone(&original.services.cluster).investigate_foreign_record().await;

@@ -10,10 +10,9 @@ use velo_core::peers::PeerError;
 use velo_object::{BlobId, FailureCode, ObjectId, ObjectKind};
 use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_peers::refs::{Branch, Change, CheckedRef, RefError, RefRecord, RefState, Value};
-use velo_peers::signed::Signed;
 use velo_socket::join::{JOIN_VERSION, JoinRequest};
 
-use super::{Node, cluster, join, until};
+use super::{Node, announcement, cluster, join, until};
 use crate::services::Services;
 
 fn id(n: u8) -> ObjectId {
@@ -221,7 +220,7 @@ async fn concurrent_creations_converge_after_a_partition() {
 }
 
 #[tokio::test]
-async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
+async fn names_with_implausible_numbers_are_rejected() {
     let (nodes, _net) = cluster(3, None).await;
     nodes[1].services.names.change_ref(set("x", 1, Some(0))).await.expect("created");
     until("all nodes see the change", || nodes.iter().all(|n| read(&n.services, "x").is_some())).await;
@@ -233,24 +232,21 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
         created_ms: 1,
         values: vec![Value { id: Some(id(6)), version, written_ms: now }],
     };
-    let outsider = crate::tests::signer();
-    let apply =
-        |record: Signed| nodes[0].services.sync.apply_record(nodes[2].id(), SignedRecord::Ref(record));
-    let refused = apply(outsider.sign(&record(now, 2))).await.expect_err("unknown signer");
-    assert!(refused.contains("never a member"), "{refused}");
     let insider = nodes[2].services.cluster.identity.load_full();
-    assert!(apply(insider.signer.sign(&record(u64::MAX, 2))).await.is_err());
-    assert!(apply(insider.signer.sign(&record(now, u64::MAX))).await.is_err());
+    let announce = async |node: &Node, record: RefRecord| {
+        let signed = insider.signer.sign(&record);
+        let message = announcement(CheckedRef { record, signed });
+        node.services.names.handle_paxos(nodes[2].id(), message).await.expect("handled");
+    };
+    announce(&nodes[0], record(u64::MAX, 2)).await;
+    announce(&nodes[0], record(now, u64::MAX)).await;
     assert_eq!(read(&nodes[0].services, "x"), Some((id(1), 1)));
 
     // Even the highest valid epoch can be superseded. The former writer notices the takeover, and can reclaim
     // the name after a revocation.
-    let max = insider.signer.sign(&record(velo_peers::refs::highest_number(now), now));
     for node in &nodes[..2] {
-        assert_eq!(
-            node.services.sync.apply_record(nodes[2].id(), SignedRecord::Ref(max.clone())).await,
-            Ok(true)
-        );
+        announce(node, record(velo_peers::refs::highest_number(now), now)).await;
+        assert_eq!(read(&node.services, "x"), Some((id(6), now)));
     }
     assert_eq!(nodes[1].services.metrics.ref_conflicts.get(), 1);
     nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
@@ -334,10 +330,7 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     );
     // Its record is rejected if a peer sends it, and its names can be taken over.
     let record = nodes[2].services.cluster.own_record().expect("the node's member record");
-    assert_eq!(
-        nodes[1].services.sync.apply_record(nodes[1].id(), SignedRecord::Member(record)).await,
-        Ok(false)
-    );
+    assert_eq!(nodes[1].services.sync.apply_record(SignedRecord::Member(record)).await, Ok(false));
     let state = nodes[1].services.names.change_ref(set("theirs", 2, Some(1))).await.expect("taken over");
     assert_eq!(state.current.writer(), nodes[1].id());
 
@@ -367,17 +360,8 @@ async fn anti_entropy_delivers_a_missed_revocation() {
         serial: 9,
         revoked: vec![],
     });
-    assert!(
-        nodes[0]
-            .services
-            .sync
-            .apply_record(nodes[1].id(), SignedRecord::Revoked(forged.clone()))
-            .await
-            .is_err()
-    );
-    assert!(
-        nodes[0].services.sync.apply_record(nodes[1].id(), SignedRecord::GossipKey(forged)).await.is_err()
-    );
+    assert!(nodes[0].services.sync.apply_record(SignedRecord::Revoked(forged.clone())).await.is_err());
+    assert!(nodes[0].services.sync.apply_record(SignedRecord::GossipKey(forged)).await.is_err());
 }
 
 #[tokio::test]
@@ -534,7 +518,7 @@ async fn policies_reach_members_after_a_partition() {
         0,
     );
     let forged = SignedRecord::Policy(policy.expect("enough space").signed().clone());
-    assert!(nodes[0].services.sync.apply_record(nodes[1].id(), forged).await.is_err());
+    assert!(nodes[0].services.sync.apply_record(forged).await.is_err());
 }
 
 #[tokio::test]

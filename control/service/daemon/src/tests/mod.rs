@@ -7,6 +7,7 @@ mod holders;
 mod hub;
 mod isolated;
 mod large;
+mod outdated;
 mod supervision;
 
 use std::path::Path;
@@ -17,6 +18,8 @@ use velo_core::testing::{self, TestLayer};
 use velo_core::velod::fake::Net;
 use velo_core::{Core, Setup};
 use velo_origin_client::ObjectStores;
+use velo_peers::refs::paxos::{Message, Request};
+use velo_peers::refs::{CheckedRef, SignedState};
 
 pub(crate) use velo_core::testing::{cluster_with_setup, join, profile, until};
 
@@ -32,4 +35,10 @@ pub(crate) type Node = testing::Node<Services>;
 
 pub(crate) async fn cluster(count: u16, origin: Option<&Path>) -> (Vec<Node>, Arc<Net>) {
     testing::cluster(count, origin).await
+}
+
+/// Returns the message with which a member announces the record of a name.
+fn announcement(record: CheckedRef) -> Message<Request, SignedState> {
+    let message: Message<Request> = Message { learned: vec![record.into()], ..Request::Learn.into() };
+    message.into_signed()
 }

@@ -276,7 +276,6 @@ impl Handover {
             // The receiver soon releases files unless it has their table, and knows a version that needs them.
             let attempt = |node| async move {
                 self.copy(node, &[root.blob]).await?;
-                let versions = if successors.is_upgraded(&node) { &versions[..] } else { &[] };
                 for batch in versions.chunks(MAX_VERSIONS) {
                     successors
                         .ask(node, PeerRequest::Leaving(LeavingRequest::Versions(batch.to_vec())))

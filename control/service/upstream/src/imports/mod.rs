@@ -79,7 +79,7 @@ use velo_peers::drafts::{DownloadRequest, DownloadResponse};
 use velo_peers::hub::{HubRequest, HubResponse};
 use velo_peers::messages::PeerResponse;
 use velo_peers::mirror::Arrived;
-use velo_peers::payloads::{FetchStatus, SourceFile};
+use velo_peers::payloads::SourceFile;
 use velo_peers::readers::Key;
 use velo_runtime::boxed;
 use velo_socket::ErrorCode;
@@ -425,11 +425,6 @@ impl Imports {
                 ));
             }
         }))
-    }
-
-    /// Handles the request of a node of release 0.16.0 to download a file.
-    pub(crate) async fn handle_fetch(&self, file: SourceFile, token: Option<String>) -> FetchStatus {
-        self.downloads.poll_for_peer(Access { file, token, is_for_peer: true }).await
     }
 
     /// Handles a member's request for bytes of a running download.

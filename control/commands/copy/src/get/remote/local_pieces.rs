@@ -22,7 +22,7 @@ pub(super) struct LocalPieces<'a> {
     /// The kernel serialises writes to one file, and threads that wait there spin.
     writer: Mutex<()>,
     old: Option<&'a File>,
-    /// `None` for a file of one piece, or from a node of release 0.16.0.
+    /// `None` for a file of one piece, or if the server has sent none.
     pub(super) outboard: Option<Outboard>,
     /// Whether an earlier attempt has left data, and where.
     pub(super) is_resumed: bool,

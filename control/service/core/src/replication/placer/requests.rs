@@ -10,7 +10,6 @@ use velo_object::{Failure, NodeId, ObjectId};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{RefName, Value};
 use velo_peers::replication::{CopyRequest, CopyResponse, Duty, Order, Urgency};
-use velo_peers::retention::{RetentionRequest, RetentionResponse};
 use velo_runtime::{boxed, now_ms};
 
 use super::{Lease, Placer, TICK};
@@ -21,9 +20,8 @@ use crate::velod::VelodError;
 
 /// Time after the last request for which a copy without a demand stays pinned.
 const LEASE_TIME: Duration = Duration::from_secs(120);
-/// Maximum wait of a request for the end of a fetch, here and in 0.16.0. A waiting request takes one of few slots.
+/// Maximum wait of a request for the end of a fetch. A waiting request takes one of few slots.
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
-const EARLIER_RESPONSE_TIME: Duration = Duration::from_secs(10);
 /// Maximum wait for a member that has the content to learn of its version.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a member that was busy or not ready is asked again.
@@ -51,7 +49,7 @@ impl Placer {
         }))
     }
 
-    /// Handles the order of a coordinator of 0.16.0. That counts copies that do not count, so a release is only a hint.
+    /// Handles [`PeerRequest::Keep`]. A release is only a hint, because this node decides on its own copies.
     pub fn handle_earlier_order(&self, keep: &[ObjectId], release: &[ObjectId]) {
         let order = |&id| Order { id, size_bytes: 0, version: None, holders: Vec::new() };
         self.handle_orders(keep.iter().map(order).collect());
@@ -180,7 +178,6 @@ impl Placer {
         }
         let local_bytes = self.replication.supplied_bytes(id).await?;
         let Some(mut quorum) = self.rollouts.quorum(name, local_bytes) else { return Ok(None) };
-        quorum.nodes.retain(|node| !self.is_earlier_release(node) || quorum.preferred.contains(node));
         quorum.reach(|node| self.secure(node, id, name, None)).await?;
         Ok(Some(quorum))
     }
@@ -205,11 +202,6 @@ impl Placer {
         reached.map_err(|failure| Failure::unavailable(format!("`{name}` has its new version; {failure}")))
     }
 
-    fn is_earlier_release(&self, node: &NodeId) -> bool {
-        let roster = self.replication.cluster.roster();
-        roster.get(node).is_some_and(|entry| !entry.member.record.runs_at_least(CopyRequest::SINCE))
-    }
-
     async fn secure(
         &self,
         node: NodeId,
@@ -221,31 +213,11 @@ impl Placer {
             while !self.secure_here(id, name, version).await? {}
             return Ok(());
         }
-        let (request, response_time) = match version {
-            _ if !self.is_earlier_release(&node) => {
-                (PeerRequest::Copy(CopyRequest::Secure { id, name: name.clone(), version }), RESPONSE_TIME)
-            }
-            None => {
-                (PeerRequest::Retention(RetentionRequest::Fetch { id, pin: false }), EARLIER_RESPONSE_TIME)
-            }
-            Some(version) => loop {
-                let state = self.rollouts.query(node, name).await.filter(|state| state.is_pinned);
-                if state.and_then(|state| state.complete).is_some_and(|pinned| pinned.version >= version) {
-                    return Ok(());
-                }
-                tokio::time::sleep(RETRY_PAUSE).await;
-            },
-        };
+        let request = PeerRequest::Copy(CopyRequest::Secure { id, name: name.clone(), version });
         loop {
-            match self.replication.peers.request(node, &request, response_time + CALL_TIMEOUT).await {
-                Ok(
-                    PeerResponse::Copy(CopyResponse::Secured(is_done))
-                    | PeerResponse::Retention(RetentionResponse::Fetched(is_done)),
-                ) => {
-                    if is_done {
-                        return Ok(());
-                    }
-                }
+            match self.replication.peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
+                Ok(PeerResponse::Copy(CopyResponse::Secured(true))) => return Ok(()),
+                Ok(PeerResponse::Copy(CopyResponse::Secured(false))) => {}
                 Ok(_) => return Err(Failure::other(self.replication.peers.unexpected(node))),
                 Err(error) if error.is_busy() => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(PeerError::Refused(node, failure)) => {

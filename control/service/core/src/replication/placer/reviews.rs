@@ -140,9 +140,7 @@ impl Placer {
                 self.assign(id, Change::Part, &members);
             }
         }
-        let send = |(node, orders): (NodeId, Vec<Order>)| {
-            self.send_orders(node, orders, members.get(&node).is_some_and(|member| member.is_earlier_release))
-        };
+        let send = |(node, orders)| self.send_orders(node, orders);
         stream::iter(orders).for_each_concurrent(CONCURRENT_ORDERS, send).await;
         if !surplus.is_empty() {
             self.release_surplus(surplus).await;
@@ -185,14 +183,11 @@ impl Placer {
         })
     }
 
-    async fn send_orders(&self, node: NodeId, orders: Vec<Order>, is_earlier_release: bool) {
-        let request = if node == self.replication.node {
+    async fn send_orders(&self, node: NodeId, orders: Vec<Order>) {
+        if node == self.replication.node {
             return self.handle_orders(orders);
-        } else if is_earlier_release {
-            PeerRequest::Keep { keep: orders.iter().map(|order| order.id).collect(), release: Vec::new() }
-        } else {
-            PeerRequest::Copy(CopyRequest::Keep(orders))
-        };
+        }
+        let request = PeerRequest::Copy(CopyRequest::Keep(orders));
         if let Err(error) = self.replication.peers.request(node, &request, CALL_TIMEOUT).await {
             tracing::debug!(%error, node = %node.short(), "cannot order copies; the next review repeats it");
         }
@@ -240,13 +235,6 @@ impl Placer {
             Some((id, demands[0].requirement()?.clone(), report))
         });
         statuses.collect()
-    }
-
-    /// Returns the status of policies for a member of 0.16.0, which takes this node for their coordinator.
-    pub(crate) async fn reports(&self, ids: &[ObjectId]) -> Vec<Option<Report>> {
-        let reports: HashMap<_, _> =
-            self.status_of(ids).await.into_iter().map(|(id, _, report)| (id, report)).collect();
-        ids.iter().map(|id| reports.get(id).cloned()).collect()
     }
 
     /// Counts the policies that this node audits, and whose copies cannot be made now.

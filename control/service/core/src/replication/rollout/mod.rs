@@ -135,7 +135,7 @@ impl Rollouts {
         Ok(state)
     }
 
-    pub(super) async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {
+    async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {
         if node == self.replication.node {
             return self.local_state(name).await.ok();
         }

@@ -23,8 +23,6 @@ pub struct Quorum {
     ack: usize,
     /// The members on which a copy would count, the best first. The writer may be one of them.
     pub nodes: Vec<NodeId>,
-    /// The members that the name prefers.
-    pub(crate) preferred: Vec<NodeId>,
 }
 
 impl Quorum {
@@ -62,7 +60,6 @@ impl Quorum {
             name: name.clone(),
             ack: policy.placement.ack.into(),
             nodes: ranked.into_iter().map(|(_, node)| node).collect(),
-            preferred,
         }
     }
 

@@ -60,8 +60,7 @@ async fn secure(context: &Context, write: &Write) -> Result<bool, VelodError> {
     let holders = context.locator.holders(&[(*id, MAX_CLAIMS)].into()).await.remove(id).unwrap_or_default();
     let claim = |node| async move {
         let request = OrderRequest::Claim { name: name.clone(), id: *id, after_version: *after_version };
-        context.lacks_orders(&node)
-            || matches!(context.ask(node, request).await, Some(OrderResponse::Claimed(true)))
+        matches!(context.ask(node, request).await, Some(OrderResponse::Claimed(true)))
     };
     let others = holders.nodes.into_iter().filter(|node| *node != context.cluster.node);
     if join_all(others.map(claim)).await.contains(&true) || is_here {

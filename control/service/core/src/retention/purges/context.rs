@@ -11,9 +11,8 @@ use velo_object::{BlobId, Failure, NodeId, ObjectId};
 use velo_paxos::majority;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::RefName;
-use velo_peers::retention::order::{MAX_ROOTS, OrderPart, OrderRequest, OrderResponse, Remains, Use, Users};
+use velo_peers::retention::order::{MAX_ROOTS, OrderRequest, OrderResponse, Remains, Use, Users};
 use velo_peers::retention::{RetentionRequest, RetentionResponse};
-use velo_peers::table_messages::Messages as _;
 
 use super::log::Log;
 use super::progress::Ledger;
@@ -75,20 +74,6 @@ pub(super) struct Context {
 impl Context {
     pub(super) fn uploads(&self) -> Option<Arc<dyn PurgeUploads>> {
         self.uploads.get()?.upgrade()
-    }
-
-    /// Returns whether a member runs a release that has only timed purges.
-    pub(super) fn lacks_orders(&self, node: &NodeId) -> bool {
-        self.cluster
-            .roster()
-            .get(node)
-            .is_some_and(|entry| !entry.member.record.runs_at_least(OrderPart::SINCE))
-    }
-
-    /// Returns all members with such a release, including stopped ones.
-    pub(super) fn members_without_orders(&self) -> Vec<NodeId> {
-        let nodes = Vec::from_iter(self.cluster.roster().iter().map(|entry| entry.member.node()));
-        nodes.into_iter().filter(|node| self.lacks_orders(node)).collect()
     }
 
     /// Returns whether a member that does not respond may be acknowledging writes on another side of a partition.
@@ -159,7 +144,7 @@ impl Context {
         }
     }
 
-    /// Queries the users of some content. Those of a member of 0.16.0 are known only through its names.
+    /// Queries the users of some content.
     pub(super) async fn users_on(
         &self,
         node: NodeId,
@@ -167,9 +152,6 @@ impl Context {
         fence: bool,
     ) -> Option<Users> {
         let mut all = Users::default();
-        if self.lacks_orders(&node) {
-            return self.names.synchronise(node).await.ok().map(|()| all);
-        }
         for batch in Vec::from_iter(ids.iter().copied()).chunks(MAX_ROOTS) {
             let request = OrderRequest::Users { ids: batch.iter().copied().collect(), fence };
             let OrderResponse::Users(users) = self.ask(node, request).await? else { return None };

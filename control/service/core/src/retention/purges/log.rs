@@ -72,7 +72,7 @@ pub(crate) struct Log {
     cluster: Arc<Cluster>,
     velod: Velod,
     pub(crate) orders: ReplicatedTable<OrderPart>,
-    /// The purges that members of 0.16.0 have started, and the copies of orders for such members.
+    /// The purges that members of 0.16.0 have started, and the copies of orders that 0.17.0 has made for them.
     pub(crate) timed: ReplicatedTable<PurgePart>,
     index: Mutex<Index>,
     appending: tokio::sync::Mutex<()>,

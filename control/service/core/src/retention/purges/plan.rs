@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures_util::{StreamExt as _, stream};
 use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind};
-use velo_peers::refs::{Change, HISTORY, RefError, RefName};
+use velo_peers::refs::{Change, RefError, RefName};
 use velo_peers::retention::order::{
     MAX_ROOTS, Mark, Order, OrderRequest, OrderResponse, Relation, Remains, Target, Use, Users, Verdict,
 };
@@ -161,15 +161,9 @@ pub(super) async fn require_quorum(context: &Context) -> Result<(), Failure> {
 }
 
 async fn remains_on(context: &Context, node: NodeId, name: &RefName) -> Option<Remains> {
-    let request = match context.lacks_orders(&node) {
-        true => RetentionRequest::History(name.clone()),
-        false => RetentionRequest::Order(OrderRequest::Remains(name.clone())),
-    };
+    let request = RetentionRequest::Order(OrderRequest::Remains(name.clone()));
     match context.request(node, request, SEARCH_TIMEOUT).await? {
         RetentionResponse::Order(OrderResponse::Remains(remains)) => Some(remains),
-        RetentionResponse::Versions(values) => {
-            Some(Remains { ids: values.iter().filter_map(|value| value.id).collect(), ..Remains::default() })
-        }
         _ => None,
     }
 }
@@ -242,9 +236,7 @@ pub(super) async fn prepare(
 
     let mut unheard = context.cluster.other_members();
     unheard.retain(|node| !plan.heard.contains(node));
-    let has_archive = plan.order.name().is_some_and(|name| context.history.local(name).len() >= HISTORY);
-    plan.order.needs_search = remains.has_uploads
-        || has_archive && context.members_without_orders().iter().any(|node| !plan.heard.contains(node));
+    plan.order.needs_search = remains.has_uploads;
     plan.absent = unheard.into_iter().filter(|node| context.may_write(node)).collect();
     Ok(plan)
 }
@@ -293,25 +285,6 @@ async fn list_files(
     Ok(())
 }
 
-/// Returns the time up to which members of 0.16.0 may erase. It is the last that their own clocks or the purged
-/// versions have shown, so a fast clock on this node cannot extend it.
-async fn cutoff_ms(context: &Context, plan: &mut PurgePlan) -> u64 {
-    let mut cutoff_ms = plan.order.marks.values().map(|mark| mark.epoch).max().unwrap_or_default();
-    for node in &context.members_without_orders() {
-        cutoff_ms =
-            cutoff_ms.max(context.cluster.roster().get(node).map_or(0, |entry| entry.member.record.version));
-    }
-    plan.heard.retain(|node| context.lacks_orders(node));
-    let request = RetentionRequest::Preview(plan.order.purge.clone());
-    let merge = |response| {
-        if let RetentionResponse::Outcomes(outcomes) = response {
-            cutoff_ms = outcomes.iter().flatten().map(|outcome| outcome.pinned_ms).fold(cutoff_ms, u64::max);
-        }
-    };
-    plan.gather(|node| context.request(node, request.clone(), SEARCH_TIMEOUT), merge).await;
-    cutoff_ms.min(now_ms())
-}
-
 /// Has the voters remove a name, and returns the position of the removal.
 async fn remove_name(context: &Context, name: &RefName) -> Result<Mark, ChangeError> {
     let mut attempts = 0;
@@ -336,7 +309,9 @@ async fn remove_name(context: &Context, name: &RefName) -> Result<Mark, ChangeEr
 
 /// Implements [`super::Purges::start`].
 pub(super) async fn issue(context: &Context, mut plan: PurgePlan) -> Result<u64, PurgeError> {
-    plan.order.purge.cutoff_ms = cutoff_ms(context, &mut plan).await;
+    // Release 0.17.0 makes a timed copy of the order while it has a member record from 0.16.0.
+    let newest_ms = plan.order.marks.values().map(|mark| mark.epoch).max().unwrap_or_default();
+    plan.order.purge.cutoff_ms = newest_ms.min(now_ms());
     require_quorum(context).await?;
     let mut order = plan.order;
     // The order comes last. If a step fails, the same command can be repeated.

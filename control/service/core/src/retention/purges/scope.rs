@@ -137,8 +137,7 @@ impl Scope<'_> {
 
     async fn learn_age(&mut self, voters: &[NodeId]) {
         let context = self.context;
-        for node in voters.iter().filter(|node| **node != context.cluster.node && !context.lacks_orders(node))
-        {
+        for node in voters.iter().filter(|node| **node != context.cluster.node) {
             if let Some(OrderResponse::AgeMs(age_ms)) =
                 context.ask(*node, OrderRequest::Age(self.number)).await
             {

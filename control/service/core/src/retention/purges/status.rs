@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use velo_api::{PurgeNode, PurgeState, PurgeView};
-use velo_object::{NodeId, ObjectId};
+use velo_object::NodeId;
 use velo_order::Order as _;
-use velo_peers::messages::MAX_POLICY_IDS;
 use velo_peers::retention::order::Order;
 use velo_peers::retention::{Outcome, RetentionRequest, RetentionResponse};
 
 use super::context::{CONCURRENT_QUERIES, Context, SEARCH_TIMEOUT};
 use super::eraser;
 use super::progress::CONFIRMATIONS;
-use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT};
+use crate::peers::CALL_TIMEOUT;
 
 const MAX_LISTED_PURGES: usize = 20;
 
@@ -47,46 +46,17 @@ pub(super) async fn collect(
     let outcomes = query(context, RetentionRequest::Outcomes(numbers), CALL_TIMEOUT, own).await;
     let mut views = Vec::new();
     for (index, (number, order)) in orders.iter().enumerate() {
-        let mut checks = Vec::new();
-        for (node, outcomes) in &outcomes {
+        let report = |(node, outcomes): (&NodeId, &Vec<Option<Outcome>>)| {
             let outcome = outcomes.get(index).cloned().flatten();
-            checks.push(async move {
-                let state = state_of(context, *node, *number, order, outcome.as_ref()).await;
-                (*node, (state, outcome.unwrap_or_default()))
-            });
-        }
-        let mut reports = stream::iter(checks).buffer_unordered(CONCURRENT_QUERIES).collect().await;
+            let has_finished = outcome.as_ref().is_some_and(|outcome| outcome.obstacle.is_none());
+            let state = if has_finished { PurgeState::Erased } else { PurgeState::Pending };
+            (*node, (state, outcome.unwrap_or_default()))
+        };
+        let mut reports = outcomes.iter().map(report).collect();
         add_confirmations(context, *number, &mut reports).await;
         views.push(view(context, Some(*number), order, reports));
     }
     views
-}
-
-async fn state_of(
-    context: &Context,
-    node: NodeId,
-    number: u64,
-    order: &Order,
-    outcome: Option<&Outcome>,
-) -> PurgeState {
-    let has_finished = outcome.is_some_and(|outcome| outcome.obstacle.is_none());
-    if !context.lacks_orders(&node) {
-        return if has_finished { PurgeState::Erased } else { PurgeState::Pending };
-    }
-    // Release 0.16.0 also confirms if it keeps a chain, or takes a pin for a later one.
-    let Some(progress) = context.ledger.get(number) else { return PurgeState::Pending };
-    let roots: Vec<ObjectId> = progress.roots.into_iter().collect();
-    if !has_finished && !roots.is_empty() {
-        return PurgeState::Pending;
-    }
-    for batch in roots.chunks(MAX_POLICY_IDS) {
-        match context.request(node, RetentionRequest::Holds(batch.to_vec()), PUSH_TIMEOUT).await {
-            Some(RetentionResponse::Sizes(held)) if held.is_empty() => {}
-            Some(_) => return PurgeState::Unsupported,
-            None => return PurgeState::Unreachable,
-        }
-    }
-    if order.needs_search { PurgeState::Unsupported } else { PurgeState::Erased }
 }
 
 /// Returns the outcomes of the members that respond.

@@ -1,5 +1,5 @@
-//! The work that one member does for the cluster after it has decided a purge: it passes the purge on to members of
-//! 0.16.0, and removes the names of the erased deltas. No harm results if two members do it.
+//! The work that one member does for the cluster after it has decided a purge: it removes the names of the erased
+//! deltas. No harm results if two members do it.
 
 use std::time::Duration;
 
@@ -9,8 +9,6 @@ use velo_api::PurgeState;
 use velo_object::{Failure, NodeId};
 use velo_pacing::Backoff;
 use velo_peers::refs::{Change, DELTAS};
-use velo_peers::retention::Purge;
-use velo_peers::retention::order::Order;
 use velo_peers::versions::{Link, Name, published};
 
 use super::context::Context;
@@ -42,40 +40,19 @@ pub(super) async fn upkeep_loop(context: &Context, released: &Notify) {
 }
 
 async fn pass(context: &Context) -> Result<(), Failure> {
-    let precedes = |node: &NodeId| *node < context.cluster.node && !context.lacks_orders(node);
+    let precedes = |node: &NodeId| *node < context.cluster.node && !context.cluster.is_outdated(node);
     if context.cluster.reachable_members().iter().any(precedes) {
         return Ok(());
     }
-    let has_earlier_release = !context.members_without_orders().is_empty();
-    for (number, order) in context.log.all().into_iter().rev().filter(|(_, order)| !order.is_timed) {
+    for (number, _) in context.log.all().into_iter().rev().filter(|(_, order)| !order.is_timed) {
         let is_due = |progress: &&Progress| progress.stage == Stage::Released;
         let Some(progress) = context.ledger.lock().get(&number).filter(is_due).cloned() else { continue };
-        if has_earlier_release {
-            pass_on(context, number, &order, &progress).await?;
-        }
         if unpublish(context, number, &progress).await {
             let _guard = context.erasing.lock().await;
             if let Some(progress) = context.ledger.get(number) {
                 context.ledger.save(number, &Progress { stage: Stage::Unpublished, ..progress }).await;
             }
         }
-    }
-    Ok(())
-}
-
-/// Writes the form for 0.16.0. That release cannot tell who else owns content, so it gets only the decided roots.
-async fn pass_on(context: &Context, number: u64, order: &Order, progress: &Progress) -> Result<(), Failure> {
-    if !Purge::assemble(&context.log.timed.lock(), |other| other == number).is_empty() {
-        return Ok(());
-    }
-    let mut purge = order.purge.clone();
-    purge.roots.retain(|root| progress.roots.contains(root) && !order.inferred.contains(root));
-    if progress.spared != order.spared {
-        // Some belong to spared content. The members still find the files of the tables that they have.
-        purge.files.clear();
-    }
-    for (key, part) in purge.split(number) {
-        context.log.timed.set(key, Some(part)).await?;
     }
     Ok(())
 }

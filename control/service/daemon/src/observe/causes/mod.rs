@@ -20,7 +20,6 @@ use velo_api::{Cause, CauseKind};
 use velo_core::cluster::Cluster;
 use velo_core::peers::QUERY_TIMEOUT;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_origin_client::Delay;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_runtime::spawn_blocking;
@@ -320,7 +319,6 @@ impl Causes {
     }
 
     async fn ask(&self, node: NodeId) -> Option<Report> {
-        self.cluster.runs_at_least(&node, Release(0, 17)).then_some(())?;
         match self.cluster.peers().request(node, &PeerRequest::Strain, QUERY_TIMEOUT).await.ok()? {
             PeerResponse::Overview(json) => serde_json::from_str(&json).ok(),
             _ => None,

@@ -12,7 +12,7 @@ use velo_authority::identity::Identity;
 use velo_core::directory::{HolderResponse, Holders, Purpose};
 use velo_core::names::{ChangeError, WriteNames};
 use velo_core::peers::PeerError;
-use velo_core::sync::RecordSink;
+use velo_core::sync::NameExchange;
 use velo_core::transfers::Jobs;
 use velo_core::transfers::progress::Progress;
 use velo_core::velod::fake::Fake;
@@ -21,7 +21,6 @@ use velo_object::{BlobId, NodeId, ObjectId};
 use velo_peers::directory::Key;
 use velo_peers::messages::{HolderLists, Holding, TreeHolding};
 use velo_peers::refs::{Change, RefState, Refs, Step};
-use velo_peers::signed::Signed;
 use velo_repositories::SyncPeer;
 use velo_runtime::now_ms;
 use velo_socket::{JobId, JobStatus, Priority};
@@ -160,16 +159,12 @@ impl WriteNames for LocalNames {
     }
 }
 
-/// A sink that lists the nodes with which it has synchronised.
+/// Lists the nodes with which it has synchronised.
 #[derive(Clone, Default)]
-pub(super) struct RecordingSink(pub(super) Arc<Mutex<Vec<NodeId>>>);
+pub(super) struct RecordingExchange(pub(super) Arc<Mutex<Vec<NodeId>>>);
 
 #[async_trait]
-impl RecordSink for RecordingSink {
-    async fn merge(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
-        vec![Ok(true); records.len()]
-    }
-
+impl NameExchange for RecordingExchange {
     async fn synchronise(&self, node: NodeId) -> Result<(), PeerError> {
         self.0.lock().push(node);
         Ok(())
@@ -185,7 +180,7 @@ impl UrlImporter for FixedImporter {
     }
 
     fn import(&self, source: Source) -> Arc<Import> {
-        let import = Import::new(1, &source);
+        let import = Import::new(1, 0, &source);
         import.finish(Ok(self.0));
         Arc::new(import)
     }

@@ -44,9 +44,9 @@ use velo_upstream::imports::{Imports, Source};
 use velo_upstream::warming::Warming;
 
 use self::fakes::{
-    COMPLETE, FakeJobs, FixedImporter, FixedProblem, LocalNames, NoSync, OneHolder, RecordingSink,
+    COMPLETE, FakeJobs, FixedImporter, FixedProblem, LocalNames, NoSync, OneHolder, RecordingExchange,
 };
-use super::{profile, signer, until};
+use super::{announcement, profile, signer, until};
 use crate::observe::live::Live;
 use crate::observe::speed_test::SpeedTests;
 
@@ -232,7 +232,7 @@ async fn name_changes_are_broadcast_and_wake_subscribers() {
     let Ok(Step::Write(peer_change)) = peer_change else {
         panic!("the name should have no other writer: {peer_change:?}")
     };
-    assert_eq!(names.apply_refs(fixture.peer, vec![peer_change.signed]).await, [Ok(true)]);
+    names.handle_paxos(fixture.peer, announcement(*peer_change)).await.expect("learned");
     let woken = tokio::time::timeout(Duration::from_secs(10), names.changed.notified());
     woken.await.expect("other services were woken");
     let resolved = names.resolve_name(&"models/b:1".parse().expect("a name"));
@@ -366,7 +366,7 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
     let policy = Policies::default().sign(fixture.cluster.id, blob(b"x"), Some(requirement), &peer, now_ms());
     let policy = policy.expect("enough capacity");
     peer_policies.lock().insert(policy.clone());
-    let names = RecordingSink::default();
+    let names = RecordingExchange::default();
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
     let sync = AntiEntropy::new(fixture.cluster(), refs, names.clone(), fixture.policies.clone(), Vec::new());
     sync.sync_with(fixture.peer).await.expect("synced");
