@@ -70,7 +70,7 @@ END
   start_reader
   for name in 1 2; do eventually prints '^ready$' state_on $name small; done
 
-  say "an upgrade from 0.16.0 adds the teams, and keeps the reader and the labels"
+  say "an upgrade from 0.17.0 adds the teams, and keeps the reader and the labels"
   sed -n '/^```yaml teams/,/^```/{/^```/!p}' "$repository/docs/guides/kubernetes-teams.md" > teams.yaml
   keeps_label content.velo/small upgrade_teams -f teams.yaml
   reader_is_unharmed t0

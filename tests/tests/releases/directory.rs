@@ -18,7 +18,7 @@ use crate::released::{FIRST, LAST, RELEASES, Release, last_executable};
 use crate::{format_2, text};
 
 /// Checks everything that the archived node contains.
-fn assert_complete(release: &Release, node: &Node) {
+pub fn assert_complete(release: &Release, node: &Node) {
     let ids = |answer: serde_json::Value, list: &str| -> BTreeMap<String, String> {
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
         let items = answer[list].as_array().expect("a list").clone();

@@ -14,12 +14,14 @@ mod join_secret;
 mod manual;
 mod mixed;
 mod names;
+mod outdated;
 mod packs;
 mod policies;
 mod records;
 mod released;
 mod responses;
 mod surface;
+mod teams;
 mod tokens;
 mod uploads;
 

@@ -149,28 +149,12 @@ fn an_upgrade_and_a_return_delete_nothing() {
             cluster.wait_for_members();
         }
         let upgraded = &cluster.nodes[old];
-        let [replaced, ..] = [6, 7, 8].map(|seed| put(upgraded, "runs/a", seed));
-        wait_for_pin(upgraded, &replaced, false);
         cluster.nodes.iter().for_each(|node| _ = node.ok(&["prune", "--all"]));
         kept.iter().for_each(|id| wait_for_pin(upgraded, id, true));
         kept[3..].iter().for_each(|id| wait_for_pin(&cluster.nodes[1 - old], id, true));
-        assert!(upgraded.ok(&["du"]).contains("0.16.0 or earlier"));
 
-        upgraded.ok(&["prune", "--old-versions"]);
+        // The rule releases the versions that the last release has pinned, and nothing else.
+        (6..=7).for_each(|seed| _ = put(upgraded, "runs/a", seed));
         kept.iter().enumerate().for_each(|(index, id)| wait_for_pin(upgraded, id, index >= 2));
-    });
-}
-
-#[test]
-fn the_upgrade_check_estimates_the_space_of_kept_versions() {
-    in_both_directions([&Settings::default(); 2], |cluster| {
-        let node = &mut cluster.nodes[0];
-        node.ok(&["ref", "keep", "runs/", "--versions", "3"]);
-        node.ok(&["replicate", "runs/", "--copies", "2"]);
-        (1..=4).for_each(|seed| _ = put(node, "runs/a", seed));
-        let release = node.executable.take();
-        let report = String::from_utf8(node.run(&["upgrade", "--check", "--json"]).stdout).expect("UTF-8");
-        assert_eq!(report.contains("up to 1.20 MB for 1 name"), release.is_some(), "{report}");
-        node.executable = release;
     });
 }

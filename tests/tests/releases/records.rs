@@ -16,7 +16,7 @@ use velo_tests::{Node, Settings, skip, text, wait_until};
 
 use crate::archive::tar;
 use crate::policies::wait_for_rollout;
-use crate::released::{LAST, RELEASES, Release, last_executable};
+use crate::released::{LAST, RELEASES, Release, WITHOUT_OWNERS, last_executable};
 
 /// The name of the archive.
 pub const ARCHIVE: &str = "records.tar.gz";
@@ -80,8 +80,9 @@ fn put(node: &Node, name: &str, version: u64) {
     node.ok(&["put", text(&file), "--name", name]);
 }
 
-fn is_stored(node: &Node, version: &str) -> bool {
-    node.socket().stat_one(velo_object::BlobId::of(version.as_bytes())).expect("velod responds").is_some()
+fn is_pinned(node: &Node, version: &str) -> bool {
+    let stat = node.socket().stat_one(velo_object::BlobId::of(version.as_bytes())).expect("velod responds");
+    stat.is_some_and(|stat| stat.pinned)
 }
 
 fn request_entry(node: &Node, method: &str, key: usize, body: &[u8]) -> (u16, Vec<u8>) {
@@ -176,16 +177,17 @@ fn assert_audit_log_continues(node: &Node) {
     });
 }
 
-fn assert_rule_applies(node: &Node) {
-    assert!(is_stored(node, "runs/a@1"));
+fn assert_rule_applies(release: &Release, node: &Node) {
+    assert!(is_pinned(node, "runs/a@1"));
     put(node, "runs/a", 3);
-    if node.executable.is_none() {
+    if release.version == WITHOUT_OWNERS.version {
         // The pins of that release have no owner, so only a command releases them.
-        assert!(is_stored(node, "runs/a@1"));
+        assert!(is_pinned(node, "runs/a@1"));
         assert_eq!(node.json(&["du", "runs/a"])["items"][2]["reason"], "old_version");
+        assert!(node.ok(&["du"]).contains("0.16.0 or earlier"));
         node.ok(&["rm", "runs/a@1"]);
     }
-    wait_until("the oldest version is removed", || !is_stored(node, "runs/a@1"));
+    wait_until("the oldest version is released", || !is_pinned(node, "runs/a@1"));
     assert_eq!(node.ok(&["get", "runs/a@2", "-"]), "runs/a@2");
 }
 
@@ -218,10 +220,10 @@ fn assert_download_resumes(node: &Node) {
     assert!((4 * MIB..=8 * MIB).contains(&read_bytes), "{read_bytes} bytes were downloaded");
 }
 
-fn assert_all_work(node: &Node) {
+fn assert_all_work(release: &Release, node: &Node) {
     assert_audit_log_continues(node);
     assert_tokens_keep_their_rights(node);
-    assert_rule_applies(node);
+    assert_rule_applies(release, node);
     assert_purge_holds(node);
     assert_prefix_policy_applies(node);
     assert_build_cache_hits(node);
@@ -233,7 +235,7 @@ fn assert_all_work(node: &Node) {
 fn the_records_of_a_release_keep_working() {
     assert!(LAST.file(ARCHIVE).is_file());
     for release in RELEASES.iter().filter(|release| release.file(ARCHIVE).is_file()) {
-        with_node(release, |node| assert_all_work(node));
+        with_node(release, |node| assert_all_work(release, node));
     }
 }
 
@@ -244,6 +246,6 @@ fn they_also_work_after_a_return_to_the_last_release() {
         node.stop();
         node.executable = Some(executable);
         node.up(&[]);
-        assert_all_work(node);
+        assert_all_work(&LAST, node);
     });
 }

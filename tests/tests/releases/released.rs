@@ -16,13 +16,21 @@ pub struct Release {
 /// The first release.
 pub const FIRST: Release = Release { version: "0.1.0", format: 1 };
 /// The last release. Only its nodes work in one cluster with those of this tree.
-pub const LAST: Release = Release { version: "0.16.0", format: 2 };
-const LAST_COMMIT: &str = "1be3dd65ad3aaf41549c7c828332b63745573f78";
+pub const LAST: Release = Release { version: "0.17.0", format: 2 };
+const LAST_COMMIT: &str = "63a14a662e0d0b85770105ff3fa4053df4f4b984";
+/// The last release whose pins have no owners. Its nodes are refused.
+pub const WITHOUT_OWNERS: Release = Release { version: "0.16.0", format: 2 };
 /// All releases, the newest first.
-pub const RELEASES: [Release; 4] =
-    [LAST, Release { version: "0.15.0", format: 2 }, Release { version: "0.14.0", format: 1 }, FIRST];
+pub const RELEASES: [Release; 5] = [
+    LAST,
+    WITHOUT_OWNERS,
+    Release { version: "0.15.0", format: 2 },
+    Release { version: "0.14.0", format: 1 },
+    FIRST,
+];
 
-fn workspace() -> &'static Path {
+/// Returns the root of the repository.
+pub fn workspace() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")
 }
 
@@ -40,9 +48,12 @@ impl Release {
     }
 }
 
-/// Returns the `velo` of the last release. The full run builds it. Other runs skip the test unless it was
-/// built before.
+/// Returns the `velo` of the last release. Unless `VELO_RELEASED` names it, the full run builds it. Other runs skip the
+/// test unless it was built before.
 pub fn last_executable() -> Option<PathBuf> {
+    if let Some(path) = std::env::var_os("VELO_RELEASED") {
+        return Some(workspace().join(path));
+    }
     let target =
         std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace().join("target"), PathBuf::from);
     let built = target.join("releases").join(format!("velo-{}", LAST.version));

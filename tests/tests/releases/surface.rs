@@ -124,4 +124,5 @@ fn record() {
     }
     crate::archive::record(velo.to_owned(), &to.join("node.tar.gz"));
     crate::records::record(velo.to_owned(), &to.join(crate::records::ARCHIVE));
+    crate::teams::record(velo.to_owned(), &to.join(crate::teams::ARCHIVE));
 }
