@@ -4,7 +4,6 @@ import sys
 
 import torch
 import torch.distributed.checkpoint as dcp
-
 from velo.checkpoint import Reader, Writer
 
 action, name, step = sys.argv[1], sys.argv[2], int(sys.argv[3])
