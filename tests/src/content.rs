@@ -8,7 +8,12 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
+
+/// Fills a large buffer with random bytes. Unlike the generator, BLAKE3 is optimised in debug builds too.
+pub fn fill_randomly(random: &mut SmallRng, bytes: &mut [u8]) {
+    blake3::Hasher::new_keyed(&random.random()).finalize_xof().fill(bytes);
+}
 
 /// Writes `bytes` incompressible bytes from `seed` to `path`.
 pub fn random_file(path: &Path, seed: u64, bytes: u64) {

@@ -14,7 +14,7 @@ use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::frame::{CloseReason, Credit, Data, Message, ReadRequest};
 use velo_fabric::packet::protocol::seal::{Cipher, Frame, PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
-use velo_fabric::pool::{BUFFER_BYTES, Pool};
+use velo_fabric::pool::{BUFFER_BYTES, Pool, PoolOptions};
 use velo_fabric::source::{LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
 use velo_fabric::{Completion, Read, ReadKind, Refusal};
 use velo_object::{BlobId, NodeId};
@@ -121,7 +121,13 @@ impl Harness {
         Self {
             endpoint,
             peer: PathKeys::derive(&secret, &name, Role::Accepter, protection),
-            pool: Pool::new((READS_PER_PATH as u64 + 1) * BUFFER_BYTES as u64).expect("address space"),
+            // Few bytes arrive, and the kernel would clear a huge page for each of them.
+            pool: Pool::with(PoolOptions {
+                bytes: (READS_PER_PATH as u64 + 1) * BUFFER_BYTES as u64,
+                huge_pages: false,
+                populate: false,
+            })
+            .expect("address space"),
             now: 1,
             reads: HashSet::new(),
             next_tag: 0,

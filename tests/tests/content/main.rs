@@ -163,11 +163,12 @@ fn sparse_stays_sparse(fabric: &'static str) {
         assert!(meta.blocks() * 512 < 200 << 20, "{} bytes on disk", meta.blocks() * 512);
         let copy = fs::File::open(&dest).expect("the file");
         let mut part = vec![1; 1 << 20];
+        let zeros = vec![0; 1 << 20];
         for at in 0..100u64 {
             copy.read_exact_at(&mut part, at * 101 * (1 << 20)).expect("data");
             assert!(part == bytes, "data {at}");
             copy.read_exact_at(&mut part, (at * 101 + 50) * (1 << 20)).expect("a hole");
-            assert!(part.iter().all(|&byte| byte == 0), "hole {at}");
+            assert!(part == zeros, "hole {at}");
         }
     }
 }

@@ -16,6 +16,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use velo_tests::content::fill_randomly;
 use velo_tests::{Cluster, Node, has_program, skip, text};
 
 const MIB: usize = 1 << 20;
@@ -31,7 +32,7 @@ impl Image {
     fn new(path: PathBuf, mib: usize) -> Self {
         let mut random = SmallRng::seed_from_u64(8);
         let mut content = vec![0; mib * MIB];
-        content.chunks_mut(MIB).step_by(2).for_each(|part| random.fill_bytes(part));
+        content.chunks_mut(MIB).step_by(2).for_each(|part| fill_randomly(&mut random, part));
         fs::write(&path, &content).expect("free space");
         Self { path, content, random }
     }

@@ -314,14 +314,8 @@ pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
 
 /// Bytes that do not repeat, different for each seed.
 pub fn content(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut content = Vec::with_capacity(bytes + 8);
-    while content.len() < bytes {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        content.extend_from_slice(&state.to_le_bytes());
-    }
-    content.truncate(bytes);
+    let mut content = vec![0; bytes];
+    // BLAKE3 is optimised in debug builds too.
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut content);
     content
 }

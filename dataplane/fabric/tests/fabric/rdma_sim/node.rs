@@ -1,8 +1,8 @@
 //! One simulated node: its fabric, its data source, its reads, and a model of their expected results.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use velo_fabric::pool::Pool;
 use velo_fabric::rdma::Rdma;
@@ -15,11 +15,18 @@ use super::random::Random;
 
 /// Maximum length of a read.
 const PIECE: u32 = 1_500;
+/// The number of pieces of the blob.
+pub const PIECES: u64 = 200;
 const BLOB: BlobId = BlobId::from_bytes([7; 32]);
 
-/// Returns the byte of the blob at `offset`.
-fn content(offset: u64) -> u8 {
-    (offset.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8
+/// Returns a range of the blob.
+fn content(offset: u64, len: u32) -> &'static [u8] {
+    static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        (0..PIECES * u64::from(PIECE))
+            .map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
+            .collect()
+    });
+    &CONTENT[offset as usize..][..len as usize]
 }
 
 fn len_of(piece: u64) -> u32 {
@@ -72,9 +79,7 @@ impl DataSource for TestSource {
                     self.shared.misused.fetch_add(1, Ordering::Relaxed);
                 }
                 buffer.set_len(request.len as usize);
-                for (i, byte) in buffer.as_mut().iter_mut().enumerate() {
-                    *byte = content(request.offset_bytes + i as u64);
-                }
+                buffer.as_mut().copy_from_slice(content(request.offset_bytes, request.len));
                 Ok(Loaded { bytes: LoadedBytes::Buffer(buffer), len: request.len, lease: Box::new(()) })
             };
             self.waiting.pop_front();
@@ -191,12 +196,7 @@ impl Node {
                 }
                 match result {
                     Ok(len) => {
-                        let from = piece * u64::from(PIECE);
-                        let mut bytes = buffer.as_ref().iter().zip(from..);
-                        if len != len_of(piece)
-                            || buffer.as_ref().len() != len as usize
-                            || !bytes.all(|(byte, at)| *byte == content(at))
-                        {
+                        if len != len_of(piece) || buffer.as_ref() != content(piece * u64::from(PIECE), len) {
                             return Err(format!("piece {piece} is not what was lent"));
                         }
                         self.got(piece)?;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use velo_fabric::pool::{BUFFER_BYTES, Pool};
+use velo_fabric::pool::{BUFFER_BYTES, Pool, PoolOptions};
 use velo_fabric::rdma::verbs::LeaseMode;
 use velo_fabric::rdma::{AddPathError, NewPath, Rdma, RdmaCounters, RdmaOptions};
 use velo_fabric::{Fabric, PathId};
 use velo_object::NodeId;
 use velo_simulation::rdma::{Faults, Network};
 
-use super::node::{Node, SharedState, TestSource};
+use super::node::{Node, PIECES, SharedState, TestSource};
 use super::random::Random;
 
 const MS: u64 = 1_000_000;
@@ -88,6 +88,11 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
     Ok(outcome)
 }
 
+/// Returns a pool without huge pages. A read uses one page of its buffer, and the kernel would clear all others.
+fn sparse_pool(bytes: u64) -> Pool {
+    Pool::with(PoolOptions { bytes, huge_pages: false, populate: false }).expect("memory")
+}
+
 /// Returns a node with random faults, and the pool that it serves from.
 fn node(
     seed: u64,
@@ -115,7 +120,7 @@ fn node(
         drift_ppm: random.pick(&DRIFT_PPM),
     };
     let lending = random.pick(&[LeaseMode::Windows, LeaseMode::WholePool]);
-    let served = Pool::new(random.pick(&[1, 2, 5, 40]) << 20).expect("memory");
+    let served = sparse_pool(random.pick(&[1, 2, 5, 40]) << 20);
     let source = TestSource {
         pool: served.clone(),
         network: network.clone(),
@@ -131,10 +136,10 @@ fn node(
         lease: Duration::from_nanos(lease_ns),
         max_leased_bytes: (max_leases * BUFFER_BYTES) as u64,
     };
-    let pool = Pool::new(48 << 20).expect("memory");
+    let pool = sparse_pool(48 << 20);
     let fabric = Rdma::new(network.device(lending, faults), Box::new(source), options).expect("descriptors");
     let cancel_one_in = if quiet { 0 } else { random.pick(&[0, 10, 100]) };
-    (Node::new(fabric, pool, random.below(200), cancel_one_in, max_leases), served)
+    (Node::new(fabric, pool, random.below(PIECES), cancel_one_in, max_leases), served)
 }
 
 impl World {
