@@ -173,7 +173,15 @@ fn memif_without_root() {
     if !root || !dpdk_available("frames over memif without root") {
         return; // Without root, all the others show it.
     }
-    let executable = env::current_exe().expect("a test has a path");
+    // Other users may be unable to enter the build directory.
+    let folder = tempfile::tempdir_in("/tmp").expect("a folder");
+    fs::set_permissions(&folder, Permissions::from_mode(0o755)).expect("ours");
+    let own = env::current_exe().expect("a test has a path");
+    let mut plugins = own.ancestors().skip(1).take(2).map(|dir| dir.join("libvelo_fabric_dpdk.so"));
+    let mut install = Command::new("install");
+    install.arg(&own).args(plugins.find(|plugin| plugin.exists())).arg(folder.path());
+    assert!(install.status().expect("install runs").success());
+    let executable = folder.path().join(own.file_name().expect("a name"));
     let nobody = || {
         let mut command = Command::new(&executable);
         command.uid(NOBODY).gid(NOBODY);

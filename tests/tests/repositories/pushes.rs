@@ -193,11 +193,7 @@ fn pushes_to_a_replica_are_forwarded_and_velo_urls_lead_to_it() {
     std::fs::create_dir(cluster.path("bin")).expect("a directory");
     let velo = velo_executable();
     let data = replica.dir.join("data");
-    let script = format!(
-        "#!/bin/sh\nexec {} --data-dir {} repo remote-helper \"$@\"\n",
-        velo.display(),
-        data.display()
-    );
+    let script = format!("#!/bin/sh\nexec {velo:?} --data-dir {data:?} repo remote-helper \"$@\"\n");
     std::fs::write(&helper, script).expect("written");
     std::fs::set_permissions(&helper, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("ours");
     let path = format!("{}:{}", cluster.path("bin").display(), std::env::var("PATH").expect("a PATH"));

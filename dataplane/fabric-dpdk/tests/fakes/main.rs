@@ -16,7 +16,9 @@ fn passes(part: &str, fake: &str) {
     let scratch = tempfile::tempdir().expect("a folder can be made");
     let program = scratch.path().join("fake");
     let mut compiler = Command::new("cc");
-    compiler.args(flags.split_whitespace()).arg("-I").arg(folder.join("shim")).arg("-o").arg(&program);
+    // pkg-config escapes the spaces in a path.
+    compiler.args(flags.replace("\\ ", "\0").split_whitespace().map(|flag| flag.replace('\0', " ")));
+    compiler.arg("-I").arg(folder.join("shim")).arg("-o").arg(&program);
     compiler.arg(folder.join("shim").join(part)).arg(folder.join("tests/fakes").join(fake));
     let compiled = match compiler.output() {
         Ok(compiled) => compiled,

@@ -8,8 +8,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 
-/// The mount point of a run's private tmpfs. Images contain absolute paths, so it is the same in all runs.
-const SCRATCH: &str = "/dev/shm";
+/// The mount point of a run's private tmpfs. Images contain absolute paths, so it is the same in all runs. It
+/// is a folder of its own, so that the mount hides neither the programs nor the repository.
+const SCRATCH: &str = "/run/velo-power-loss";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// A path in the run's private tmpfs.
@@ -47,6 +48,7 @@ pub fn unshared(namespaces: &[&str]) -> anyhow::Result<Command> {
 /// Prepares new mount and network namespaces: the tmpfs, the loopback interface, and a boot id that can be
 /// changed.
 pub fn prepare() -> anyhow::Result<()> {
+    std::fs::create_dir_all(SCRATCH)?;
     execute("mount", &["-t", "tmpfs", "power-loss", SCRATCH])?;
     execute("ip", &["link", "set", "lo", "up"])?;
     std::fs::create_dir(disk())?;

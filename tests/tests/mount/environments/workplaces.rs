@@ -64,10 +64,9 @@ fn a_tenant_has_what_its_project_refers_to() {
     write(&cluster.path("venv/pyvenv.cfg"), "");
     write(&cluster.path("venv/lib/python3/site-packages/library.pth"), text(&cluster.path("library")));
     let prepare = format!(
-        "mkdir -p project/data home; cp {} velo; chown -R {NOBODY} project home; chmod 755 .; chmod 700 project",
-        text(&velo_executable())
+        r#"mkdir -p project/data home; install "$0" velo; chown -R {NOBODY} project home; chmod 755 .; chmod 700 project"#
     );
-    stdout(&mut shell(dir, &prepare));
+    stdout(shell(dir, &prepare).arg(velo_executable()));
     // The mount exists only in this namespace.
     let script =
         "echo $VIRTUAL_ENV; cat ../library/code data/rows notes; touch new data/new; echo more >> notes";
