@@ -79,6 +79,7 @@ CHANGED = {
     ("csi", "updateStrategy"): "OnDelete",
     ("env",): [{"name": "OTHER", "value": "other"}],
     ("node", "memory"): "1Gi",
+    ("teams",): {"other": {}},
 }
 
 
@@ -131,6 +132,9 @@ def render_with(chart: Chart, path: tuple[str, ...], value: Any) -> dict[str, st
     if path == ("etcd", "endpoints"):
         # The chart refuses fenced names without endpoints.
         del values["etcd"]["fenced"]
+    if path == ("contentResource",):
+        # Only teams use the resource.
+        values["teams"] = {"a": {}}
     parent = values
     for key in path[:-1]:
         parent = parent.setdefault(key, {})
