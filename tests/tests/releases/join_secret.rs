@@ -16,8 +16,15 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::json;
 use velo_tests::{Cluster, Node, Settings, Watchdog, skip, wait_until};
 
-/// Puts the folder `$0` in the place of a pod's ServiceAccount, and runs a command.
-const ENTER_POD: &str = r#"mount -t tmpfs pod /var/run
+/// Puts the folder `$0` in the place of a pod's ServiceAccount, and runs a command. The other folders of `/var/run`
+/// stay, because one of them can contain the clone.
+const ENTER_POD: &str = r#"mkdir -p "$0/run"
+mount -t tmpfs pod "$0/run"
+for folder in /var/run/*/; do
+  name=$(basename "$folder")
+  if [ "$name" != secrets ] && [ -x "$folder" ]; then mkdir "$0/run/$name" && mount --rbind "$folder" "$0/run/$name"; fi
+done
+mount --rbind "$0/run" /var/run
 mkdir -p /var/run/secrets/kubernetes.io
 ln -s "$0" /var/run/secrets/kubernetes.io/serviceaccount
 exec "$@""#;

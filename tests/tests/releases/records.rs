@@ -240,6 +240,17 @@ fn the_records_of_a_release_keep_working() {
 }
 
 #[test]
+fn prune_releases_old_versions_whose_pins_have_no_owner() {
+    with_node(&WITHOUT_OWNERS, |node| {
+        put(node, "runs/a", 3);
+        assert!(is_pinned(node, "runs/a@1"));
+        node.ok(&["prune", "--old-versions"]);
+        assert!(!is_pinned(node, "runs/a@1"));
+        assert_eq!(node.ok(&["get", "runs/a@2", "-"]), "runs/a@2");
+    });
+}
+
+#[test]
 fn they_also_work_after_a_return_to_the_last_release() {
     let Some(executable) = last_executable() else { return };
     with_node(&LAST, |node| {
