@@ -22,6 +22,7 @@ use velo_peers::access::{Right, Secret, Token, TokenId};
 use velo_peers::refs::RefName;
 
 pub use self::middleware::{Port, identify};
+pub use self::span::span_name_of_url;
 use super::connection::InUse;
 use super::error::ApiError;
 use super::fair::Lease;

@@ -1,10 +1,11 @@
-//! The span of a request. Its name has the method and the path, but never the query or a header.
+//! The names of spans. That of a request has the method and the path, but never the query or a header.
 //!
 //! A path can contain secrets too, and a mirror does not know all paths of its upstream. So the name omits whatever
 //! looks like one.
 
 use axum::extract::Request;
 use tracing::Span;
+use velo_api::redact_url;
 
 /// The segments after which the rest of a path grants access: a sealed address of Xet, or a token that is revoked.
 const BEFORE_SECRETS: [&str; 3] = ["xet", "token", "tokens"];
@@ -20,6 +21,20 @@ pub(super) fn of(request: &Request) -> Span {
 fn name(method: &str, path: &str) -> String {
     let mut name = String::with_capacity(method.len() + 1 + path.len());
     name.extend([method, " "]);
+    append_path(name, path)
+}
+
+/// Returns the name for the span of a URL. Unlike [`redact_url`], it also omits the possible secrets of the path.
+pub fn span_name_of_url(url: &str) -> String {
+    let url = redact_url(url);
+    let host = url.find("://").map_or(0, |at| at + "://".len());
+    let (server, path) = url.split_at(url[host..].find('/').map_or(url.len(), |at| host + at));
+    append_path(server.to_owned(), path)
+}
+
+fn append_path(mut name: String, path: &str) -> String {
+    // Some servers put the id of a session after a semicolon.
+    let (path, end) = path.split_once(';').map_or((path, ""), |(path, _)| (path, ";…"));
     for segment in path.split_inclusive('/') {
         if may_start_credentials(segment) {
             return name + "…";
@@ -34,7 +49,7 @@ fn name(method: &str, path: &str) -> String {
             return name + "…";
         }
     }
-    name
+    name + end
 }
 
 /// Whether a segment has the scheme of a URL, or a user and a password. Both may be percent-encoded.
@@ -68,6 +83,21 @@ mod tests {
             ("/a/https%3A%2F%2Fhost%3Fsignature%3Dsecret", "/a/…"),
         ] {
             assert_eq!(name("GET", path), format!("GET {expected}"));
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_url_has_no_secret_of_its_path() {
+        let key = "0123456789abcdef".repeat(2);
+        for (url, expected) in [
+            ("s3://bucket", "s3://bucket"),
+            ("hf://org/model@v1", "hf://org/model@v1"),
+            ("https://user:secret@host:8443/a?secret", "https://host:8443/a?…"),
+            (&format!("https://host/t/tk-{key}/a"), "https://host/t/tk-01234567…/a"),
+            ("https://host/a;jsessionid=secret", "https://host/a;…"),
+            ("https://host/a/http%3A%2F%2Fuser%3Asecret%40host", "https://host/a/…"),
+        ] {
+            assert_eq!(span_name_of_url(url), expected);
         }
     }
 }

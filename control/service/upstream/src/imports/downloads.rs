@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_config::logging::spans;
 use velo_core::velod::VelodError;
+use velo_http_server::caller::span_name_of_url;
 use velo_object::{Failure, FailureCode, PIECE_BYTES};
 use velo_origin_client::{current_delay, redact_url, server};
 use velo_peers::payloads::FetchStatus;
@@ -110,7 +111,7 @@ impl Downloads {
         let mut files = self.files.lock();
         let download = files.entry(lane).or_insert_with(|| {
             let download = Arc::new(Download::new(access.clone(), lane));
-            let _entered = spans::download(&redact_url(&access.file.url)).entered();
+            let _entered = spans::download(&span_name_of_url(&access.file.url)).entered();
             if access.file.size_bytes > Some(PIECE_BYTES) {
                 velo_runtime::spawn(Arc::clone(&self.stalls).watch(Arc::clone(&download)));
             }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tracing::Span;
 use velo_api::{PlannedFile, SkippedFile, SnapshotView};
 use velo_config::logging::spans;
+use velo_http_server::caller::span_name_of_url;
 use velo_object::ObjectId;
 use velo_origin_client::{current_delay, redact_url, server};
 use velo_runtime::boxed;
@@ -85,7 +86,7 @@ impl Import {
         Self {
             number,
             started_ms,
-            span: spans::import(started_ms, &redact_url(&source.url)),
+            span: spans::import(started_ms, &span_name_of_url(&source.url)),
             url: source.url.clone(),
             server: server(if is_hub_url { &source.hub.endpoint } else { &source.url }),
             skipped_files: Mutex::default(),
