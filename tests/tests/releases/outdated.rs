@@ -101,7 +101,7 @@ fn a_running_node_is_refused_until_its_upgrade() {
     // The suspended service does not gossip, so it soon counts as down.
     let peers = new.json(&["peers"]);
     let are_alive = peers["peers"].as_array().expect("a list").iter().all(|peer| peer["state"] == "alive");
-    assert!(problems.contains("runs 0.16.0: upgrade them") || !are_alive, "{problems}");
+    assert!(problems.contains("runs 0.16.0: stop or upgrade them") || !are_alive, "{problems}");
 
     cluster.nodes[1].kill();
     restart_second(&mut cluster);

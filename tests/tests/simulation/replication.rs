@@ -113,7 +113,7 @@ fn three_full_nodes() -> World {
     world.run(Duration::from_secs(320));
     assert_eq!(
         world.deficits().1.as_deref(),
-        Some("2 copies missing: no other member takes copies and has room")
+        Some("2 copies missing: no other member responds, takes copies and has room")
     );
     world
 }

@@ -161,7 +161,7 @@ impl Plan {
             } else if others().all(|member| !count.members.counts(&member.node)) {
                 format!("the other running members{of_zone} are short-lived or leaving")
             } else {
-                format!("no other member{of_zone} takes copies and has room")
+                format!("no other member{of_zone} responds, takes copies and has room")
             };
             format!("{} missing: {reason}", plural::count(u64::from(*copies), "copy"))
         };

@@ -215,7 +215,7 @@ fn describe_outdated_members(roster: &Roster) -> Option<String> {
     let suffix = if members.next().is_some() { ", and `velo peers --json` shows more" } else { "" };
     (!listed.is_empty()).then(|| {
         format!(
-            "this node refuses releases before {}, but {listed}{suffix}: upgrade them",
+            "this node refuses releases before {}, but {listed}{suffix}: stop or upgrade them",
             Release::OLDEST_PEER
         )
     })

@@ -56,7 +56,7 @@ async fn a_member_of_0_16_is_refused_in_both_directions_with_the_remedy() {
     assert_eq!(received.expect_err("refused").message, remedy);
 
     let problems = problems::find(&services.cluster, &[], &[], &services.velod.status().await, None);
-    let reported = format!("{described} runs 0.16.0: upgrade them");
+    let reported = format!("{described} runs 0.16.0: stop or upgrade them");
     assert!(problems.iter().any(|problem| problem.text.ends_with(&reported)), "{problems:?}");
 }
 
