@@ -163,9 +163,10 @@ impl Tables {
         }
         let mut after = None;
         while self.refs.digest(now_ms) != other.refs.digest(now_ms) {
-            let page = self.refs.page(after.as_ref(), PAGE_NAMES, now_ms);
+            let page = self.refs.state_page(after.as_ref(), PAGE_NAMES, now_ms);
             let last = page.len() < PAGE_NAMES;
-            let (names, _) = other.refs.compare(after.as_ref(), &page, last, usize::MAX, now_ms);
+            let (states, _) = other.refs.compare_states(after.as_ref(), &page, last, now_ms);
+            let names = states.map(|state| state.current.signed.clone()).collect();
             for record in CheckedRef::check_all(names, &CLUSTER) {
                 self.merge_name(&record.expect("a valid name"), now_ms);
             }

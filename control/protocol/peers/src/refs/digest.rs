@@ -6,7 +6,6 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use serde::{Deserialize, Serialize};
 
 use super::{Entry, RefName, RefState, Refs};
-use crate::signed::Signed;
 
 /// The part of each name that is compared.
 #[derive(Debug, Clone, Copy)]
@@ -45,8 +44,8 @@ impl Entry {
         Self { state, digests: [record, complete] }
     }
 
-    fn short_digest(&self, scope: Scope) -> [u8; 16] {
-        *self.digests[scope as usize].first_chunk().expect("16 of 32 bytes")
+    fn short_digest(&self) -> [u8; 16] {
+        *self.digests[Scope::State as usize].first_chunk().expect("16 of 32 bytes")
     }
 }
 
@@ -61,32 +60,16 @@ impl Refs {
         self.digest_in(Scope::State, now_ms)
     }
 
-    /// Up to `limit` digests after a name, in order.
-    pub fn page(&self, after: Option<&RefName>, limit: usize, now_ms: u64) -> Vec<RefDigest> {
-        self.digests_after(Scope::Record, after, now_ms).take(limit).collect()
-    }
-
-    /// Like [`Refs::page`], but includes the lineages.
+    /// Returns up to `limit` digests after a name, in order. They include the lineages.
     pub fn state_page(&self, after: Option<&RefName>, limit: usize, now_ms: u64) -> Vec<RefDigest> {
-        self.digests_after(Scope::State, after, now_ms).take(limit).collect()
+        let current = self.between(after, None).filter(|entry| !entry.state.is_expired(now_ms));
+        let digest =
+            |entry: &Entry| RefDigest { name: entry.state.name().clone(), digest: entry.short_digest() };
+        current.take(limit).map(digest).collect()
     }
 
     /// Compares a peer's page of digests with the local names. The page covers the names after `after` up to
-    /// its last entry, or to the end if `last`. Returns at most `max` records to send, and the names to
-    /// request.
-    pub fn compare(
-        &self,
-        after: Option<&RefName>,
-        page: &[RefDigest],
-        last: bool,
-        max: usize,
-        now_ms: u64,
-    ) -> (Vec<Signed>, Vec<RefName>) {
-        let (to_send, want) = self.compare_in(Scope::Record, after, page, last, now_ms);
-        (to_send.take(max).map(|state| state.current.signed.clone()).collect(), want)
-    }
-
-    /// Like [`Refs::compare`], for a result of [`Refs::state_page`].
+    /// its last entry, or to the end if `last`. Returns the states to send, and the names to request.
     pub fn compare_states<'a>(
         &'a self,
         after: Option<&'a RefName>,
@@ -94,7 +77,16 @@ impl Refs {
         last: bool,
         now_ms: u64,
     ) -> (impl Iterator<Item = &'a RefState>, Vec<RefName>) {
-        self.compare_in(Scope::State, after, page, last, now_ms)
+        let remote: HashMap<&RefName, [u8; 16]> = page.iter().map(|d| (&d.name, d.digest)).collect();
+        let until = if last { None } else { page.last().map(|d| &d.name) };
+        let to_send = self.between(after, until).filter(move |entry| match remote.get(entry.state.name()) {
+            Some(digest) => *digest != entry.short_digest(),
+            None => !entry.state.is_expired(now_ms),
+        });
+        let want = page.iter().filter(|remote| {
+            self.entries.get(&remote.name).is_none_or(|entry| entry.short_digest() != remote.digest)
+        });
+        (to_send.map(|entry| &entry.state), want.map(|remote| remote.name.clone()).collect())
     }
 
     fn digest_in(&self, scope: Scope, now_ms: u64) -> [u8; 32] {
@@ -119,37 +111,6 @@ impl Refs {
         let digest = *blake3::hash(&digests).as_bytes();
         cache.set(Some(CachedDigest { digest, from_ms, until_ms }));
         digest
-    }
-
-    fn digests_after(
-        &self,
-        scope: Scope,
-        after: Option<&RefName>,
-        now_ms: u64,
-    ) -> impl Iterator<Item = RefDigest> {
-        self.between(after, None).filter(move |entry| !entry.state.is_expired(now_ms)).map(move |entry| {
-            RefDigest { name: entry.state.name().clone(), digest: entry.short_digest(scope) }
-        })
-    }
-
-    fn compare_in<'a>(
-        &'a self,
-        scope: Scope,
-        after: Option<&'a RefName>,
-        page: &'a [RefDigest],
-        last: bool,
-        now_ms: u64,
-    ) -> (impl Iterator<Item = &'a RefState>, Vec<RefName>) {
-        let remote: HashMap<&RefName, [u8; 16]> = page.iter().map(|d| (&d.name, d.digest)).collect();
-        let until = if last { None } else { page.last().map(|d| &d.name) };
-        let to_send = self.between(after, until).filter(move |entry| match remote.get(entry.state.name()) {
-            Some(digest) => *digest != entry.short_digest(scope),
-            None => !entry.state.is_expired(now_ms),
-        });
-        let want = page.iter().filter(|remote| {
-            self.entries.get(&remote.name).is_none_or(|entry| entry.short_digest(scope) != remote.digest)
-        });
-        (to_send.map(|entry| &entry.state), want.map(|remote| remote.name.clone()).collect())
     }
 
     fn between<'a>(

@@ -232,11 +232,12 @@ fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
 
     // An absent member reintroduces the name, until the writer responds with its tombstone.
     assert_eq!(other.merge(&live, now).0, Merged::New);
-    let (to_send, _) = writer.compare(None, &other.page(None, 10, now), true, 10, now);
-    assert_eq!(to_send, std::slice::from_ref(&deleted.signed));
+    let (to_send, _) = exchange(&other, &writer, 10, now);
+    assert!(to_send.iter().map(|state| &state.current.signed).eq([&deleted.signed]));
     assert_eq!(other.merge(&deleted, now).0, Merged::New);
     assert!(other.live(&name).is_none());
-    assert_eq!(writer.compare(None, &other.page(None, 10, now), true, 10, now), (vec![], vec![]));
+    let (to_send, wanted) = exchange(&other, &writer, 10, now);
+    assert!(to_send.is_empty() && wanted.is_empty());
 
     // A name recreated without knowledge of the old one wins against both old records.
     other.remove_tombstone(&name);
@@ -248,17 +249,16 @@ fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
     assert_eq!(other.merge(&deleted, now).0, Merged::Known);
 }
 
-fn exchange(from: &Refs, to: &Refs, page: usize) -> (Vec<Signed>, Vec<Signed>) {
+fn exchange(from: &Refs, to: &Refs, page: usize, now_ms: u64) -> (Vec<RefState>, Vec<RefState>) {
     let mut to_send = Vec::new();
     let mut wanted = Vec::new();
     let mut after = None;
     loop {
-        let digests = from.page(after.as_ref(), page, 0);
+        let digests = from.state_page(after.as_ref(), page, now_ms);
         let last = digests.len() < page;
-        let (given, want) = to.compare(after.as_ref(), &digests, last, usize::MAX, 0);
-        to_send.extend(given);
-        wanted
-            .extend(want.iter().filter_map(|name| from.get(name)).map(|state| state.current.signed.clone()));
+        let (given, want) = to.compare_states(after.as_ref(), &digests, last, now_ms);
+        to_send.extend(given.cloned());
+        wanted.extend(want.iter().filter_map(|name| from.get(name)).cloned());
         match digests.last() {
             Some(digest) if !last => after = Some(digest.name.clone()),
             _ => return (to_send, wanted),
@@ -289,17 +289,18 @@ proptest! {
             }
         }
         for (from, to) in [(0, 1), (1, 2), (2, 0), (0, 1)] {
-            let (give, want) = exchange(&nodes[from], &nodes[to], page);
-            for signed in give {
-                nodes[from].merge(&CheckedRef::check(signed, &[0; 32]).expect("signed"), 0);
-            }
-            for signed in want {
-                nodes[to].merge(&CheckedRef::check(signed, &[0; 32]).expect("signed"), 0);
+            let (give, want) = exchange(&nodes[from], &nodes[to], page, 0);
+            for (node, states) in [(from, give), (to, want)] {
+                for state in states {
+                    if let Some(joined) = nodes[node].preview_join(state, 0) {
+                        nodes[node].restore(joined);
+                    }
+                }
             }
         }
         prop_assert_eq!(nodes[0].digest(0), nodes[1].digest(0));
         prop_assert_eq!(nodes[1].digest(0), nodes[2].digest(0));
-        let (give, want) = exchange(&nodes[0], &nodes[1], page);
+        let (give, want) = exchange(&nodes[0], &nodes[1], page, 0);
         prop_assert!(give.is_empty() && want.is_empty());
     }
 }

@@ -14,9 +14,6 @@ use velo_order::CollectMap as _;
 use crate::refs::RefName;
 use crate::table::{Record, Schema, Table};
 
-/// Maximum number of roots, and of files, in one record.
-const PART_IDS: usize = 500;
-
 /// An order to erase content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Purge {
@@ -56,25 +53,6 @@ pub struct PurgePart {
 }
 
 impl Purge {
-    /// Divides the purge into records.
-    pub fn split(&self, number: u64) -> Vec<(PartKey, PurgePart)> {
-        let count = self.roots.len().max(self.files.len()).div_ceil(PART_IDS);
-        let count = u16::try_from(count).unwrap_or(u16::MAX);
-        let mut roots = self.roots.chunks(PART_IDS);
-        let mut files = self.files.chunks(PART_IDS);
-        let record = |index| {
-            let part = Self {
-                subject: self.subject.clone(),
-                cutoff_ms: self.cutoff_ms,
-                versions: self.versions.clone(),
-                roots: roots.next().unwrap_or_default().to_vec(),
-                files: files.next().unwrap_or_default().to_vec(),
-            };
-            (PartKey { number, index }, PurgePart { count, part })
-        };
-        (0..count).map(record).collect()
-    }
-
     /// Returns the selected purges of which the table has all records, by number.
     pub fn assemble(table: &Table<PurgePart>, is_selected: impl Fn(u64) -> bool) -> BTreeMap<u64, Self> {
         let mut purges = BTreeMap::<u64, (u16, Self)>::new();
@@ -145,6 +123,28 @@ mod tests {
     use crate::refs::TOMBSTONE_LIFETIME_MS;
     use crate::signed::tests::signer;
 
+    /// Maximum number of roots, and of files, in one record.
+    const PART_IDS: usize = 500;
+
+    /// Divides a purge into records, as earlier releases have stored them.
+    fn split(purge: &Purge, number: u64) -> Vec<(PartKey, PurgePart)> {
+        let count = purge.roots.len().max(purge.files.len()).div_ceil(PART_IDS);
+        let count = u16::try_from(count).unwrap_or(u16::MAX);
+        let mut roots = purge.roots.chunks(PART_IDS);
+        let mut files = purge.files.chunks(PART_IDS);
+        let record = |index| {
+            let part = Purge {
+                subject: purge.subject.clone(),
+                cutoff_ms: purge.cutoff_ms,
+                versions: purge.versions.clone(),
+                roots: roots.next().unwrap_or_default().to_vec(),
+                files: files.next().unwrap_or_default().to_vec(),
+            };
+            (PartKey { number, index }, PurgePart { count, part })
+        };
+        (0..count).map(record).collect()
+    }
+
     #[test]
     fn a_purge_counts_only_with_all_its_records_and_expires() {
         let blob = |number: u32| BlobId::of(&number.to_le_bytes());
@@ -158,7 +158,7 @@ mod tests {
         };
         let mut table = Table::default();
         let signer = signer();
-        for (key, part) in purge.split(7).into_iter().rev() {
+        for (key, part) in split(&purge, 7).into_iter().rev() {
             assert!(Purge::assemble(&table, |_| true).is_empty());
             table.insert(table.sign([0; 32], key, Some(part), &signer, 1000).expect("within the limits"));
         }
