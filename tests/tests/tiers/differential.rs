@@ -110,12 +110,7 @@ impl Upstreams {
             }
             "uv" => {
                 let host = packages.map_or(index, |port| format!("{port}/pypi"));
-                let python = self.uv.with_file_name("python");
-                let options = format!("--no-cache --python {} --target site", text(&python));
-                format!(
-                    "{} pip install {options} --index-url http://{user}{host}/simple {item}",
-                    text(&self.uv)
-                )
+                format!("pip install --no-cache --target site --index-url http://{user}{host}/simple {item}")
             }
             "npm" => {
                 let open = packages.map_or(self.open.url.clone(), |port| format!("http://{port}/npm"));
@@ -141,8 +136,9 @@ impl Upstreams {
                 return command;
             }
         };
-        let mut command = Command::new("env");
+        let mut command = Command::new(if client == "uv" { &self.uv } else { Path::new("env") });
         command.args(line.split(' ')).env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.env("UV_PYTHON", self.uv.with_file_name("python"));
         command.env("HOME", home).envs([("GIT_TERMINAL_PROMPT", "0"), ("UV_HTTP_RETRIES", "0")]);
         command
     }
