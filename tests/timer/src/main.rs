@@ -29,11 +29,23 @@ fn main() -> io::Result<ExitCode> {
     if unsafe { prctl(PR_SET_CHILD_SUBREAPER, 1 as c_ulong) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    let status = wait_for(Command::new(program).args(arguments).spawn()?.id())?;
+    let mut command = Command::new(program);
+    restore_library_path(&mut command);
+    let status = wait_for(command.args(arguments).spawn()?.id())?;
     record()?;
     // A shell reports a signal in the same way.
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+}
+
+/// Gives a system test the search path for libraries that `tests/run` has got. Nextest adds about ten folders, in which
+/// each of the test's many processes would try hundreds of file names.
+fn restore_library_path(command: &mut Command) {
+    if env::var("NEXTEST_BINARY_ID").is_ok_and(|program| program.starts_with("velo-tests::"))
+        && let Some(path) = env::var_os("VELO_LIBRARY_PATH")
+    {
+        command.env("LD_LIBRARY_PATH", path);
+    }
 }
 
 /// Waits for a child, and collects the orphans that end before it.
