@@ -2,11 +2,12 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
+use velo_tests::services::Service;
 
 /// Sends an HTTP request and returns the response body.
 pub fn http(method: &str, host: &str, path: &str, token: &str, body: &str) -> std::io::Result<String> {
@@ -33,23 +34,21 @@ pub fn http(method: &str, host: &str, path: &str, token: &str, body: &str) -> st
 
 /// An open page. The browser ends when this is dropped.
 pub struct Browser {
-    driver: Child,
     host: String,
     session: String,
+    _driver: Service,
 }
 
 impl Browser {
     /// Opens an address.
     pub fn open(address: &str) -> Self {
-        let mut driver = Command::new("chromedriver");
-        let driver = driver.arg("--port=0").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut driver = driver.spawn().expect("chromedriver starts");
-        let lines = BufReader::new(driver.stdout.take().expect("it is piped")).lines();
-        let port = lines.map_while(Result::ok).find_map(|line| {
-            line.split("successfully on port ").nth(1).map(|port| port.trim_end_matches('.').to_owned())
+        // With `--port=0`, it takes a free port of IPv6, and ends if another program has that port of IPv4.
+        let driver = Service::start(|port| {
+            let mut command = Command::new("chromedriver");
+            command.arg(format!("--port={port}"));
+            command
         });
-        let host = format!("127.0.0.1:{}", port.expect("chromedriver says its port"));
-        let mut browser = Self { driver, host, session: String::new() };
+        let mut browser = Self { host: driver.address.to_string(), session: String::new(), _driver: driver };
         let options = json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update", "--window-size=1200,1000"] });
         let wanted = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } });
         let made = browser.request("POST", "/session", &wanted);
@@ -124,7 +123,5 @@ impl Drop for Browser {
     fn drop(&mut self) {
         // The driver ends the browser with its session.
         let _ = http("DELETE", &self.host, &self.session, "", "");
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
     }
 }
