@@ -47,7 +47,8 @@ macro_rules! bytes32 {
 
             /// 64 lower-case hexadecimal digits.
             pub fn to_hex(&self) -> String {
-                hex::encode(self.0)
+                // Many times faster than `hex::encode`, and most responses contain ids.
+                blake3::Hash::from_bytes(self.0).to_hex().as_str().to_owned()
             }
 
             /// Parses exactly 64 hexadecimal digits.

@@ -106,7 +106,10 @@ impl fmt::Debug for Secret {
 
 /// Finds the first JSON Web Token in a text, such as a header.
 pub fn find_jwt(text: &str) -> Option<&str> {
-    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c));
+    if !text.contains('.') {
+        return None;
+    }
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_' | '.'));
     words.find(|word| word.starts_with("ey") && word.split('.').count() == 3)
 }
 

@@ -55,6 +55,9 @@ struct GuardedBody {
 }
 
 pub(super) fn guard(body: Body, caller: &Caller, direction: Direction, size_bytes: Option<u64>) -> Body {
+    if matches!(direction, Direction::Request) && body.is_end_stream() {
+        return body;
+    }
     let flow_bytes = size_bytes.filter(|bytes| *bytes >= flows::MIN_BYTES);
     let is_streamed = matches!(direction, Direction::Response) && body.size_hint().lower() == 0;
     Body::new(GuardedBody { body, caller: caller.clone(), direction, flow_bytes, turn: None, is_streamed })

@@ -21,12 +21,17 @@ pub(super) enum Credential {
 impl Credential {
     /// Finds a token in a header of any scheme, also as the user or password of `Basic`.
     pub(super) fn find(headers: &HeaderMap) -> Option<Self> {
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         for value in headers.get_all(header::AUTHORIZATION) {
-            let plain = String::from_utf8_lossy(value.as_bytes());
-            let decoded = plain.split_whitespace().nth(1).and_then(|word| BASE64_STANDARD.decode(word).ok());
-            text.extend([&plain, " ", &String::from_utf8_lossy(&decoded.unwrap_or_default()), " "]);
+            bytes.extend_from_slice(value.as_bytes());
+            bytes.push(b' ');
+            let mut words = value.as_bytes().split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+            bytes.extend(words.nth(1).and_then(|word| BASE64_STANDARD.decode(word).ok()).unwrap_or_default());
+            bytes.push(b' ');
         }
+        // Tokens are ASCII. A word that is not Base64 can decode to any bytes, whose lossy conversion would be slow.
+        bytes.iter_mut().for_each(|byte| *byte = if byte.is_ascii() { *byte } else { b' ' });
+        let text = String::from_utf8(bytes).ok()?;
         Secret::find(&text).map(Self::Secret).or_else(|| find_jwt(&text).map(|jwt| Self::Job(jwt.to_owned())))
     }
 }
