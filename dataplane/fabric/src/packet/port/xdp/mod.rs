@@ -279,7 +279,7 @@ impl Xdp {
             }
         };
         for (i, queue) in queues.iter_mut().enumerate() {
-            bind(queue, options, interface, i as u32, multi_buffer)?;
+            bind(queue, options, interface, i as u32, multi_buffer, generic)?;
         }
         let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)
             .and_then(|epoll_fd| {
@@ -457,10 +457,13 @@ fn bind(
     interface: &Interface,
     number: u32,
     multi_buffer: bool,
+    generic: bool,
 ) -> Result<(), XdpError> {
     let started = Instant::now();
     loop {
-        let Err(error) = queue.socket().bind(interface.index, number, multi_buffer) else { return Ok(()) };
+        let Err(error) = queue.socket().bind(interface.index, number, multi_buffer, generic) else {
+            return Ok(());
+        };
         match error.raw_os_error() {
             Some(libc::EBUSY) if started.elapsed() > BUSY_TIMEOUT => {
                 return Err(XdpError::QueueInUse { interface: options.interface.clone(), queue: number });

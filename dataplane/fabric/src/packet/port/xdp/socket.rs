@@ -61,14 +61,24 @@ impl Socket {
         })
     }
 
-    /// Binds the socket to a queue, in zero-copy mode if the driver supports it.
-    pub(super) fn bind(&self, interface: u32, queue: u32, multi_buffer: bool) -> io::Result<()> {
+    /// Binds the socket to a queue, in zero-copy mode if the driver supports it. With a program in generic mode, some
+    /// drivers grant zero-copy and then refuse to send.
+    pub(super) fn bind(
+        &self,
+        interface: u32,
+        queue: u32,
+        multi_buffer: bool,
+        generic: bool,
+    ) -> io::Result<()> {
         let mut flags = SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
         if multi_buffer {
             flags |= SocketAddrXdpFlags::XDP_USE_SG;
         }
         let bind =
             |copy_mode| rustix::net::bind(&self.0, &SocketAddrXdp::new(flags | copy_mode, interface, queue));
+        if generic {
+            return Ok(bind(SocketAddrXdpFlags::XDP_COPY)?);
+        }
         match bind(SocketAddrXdpFlags::XDP_ZEROCOPY) {
             Ok(()) => Ok(()),
             Err(error @ (Errno::BUSY | Errno::NODEV | Errno::NETDOWN | Errno::PERM)) => Err(error.into()),
