@@ -397,8 +397,30 @@ impl Path {
         let mut end = 0;
         let mut payload_bytes = 0;
         let mut copied_bytes = 0;
-        for _ in 0..RECORDS_PER_CHUNK {
+        let mut free_records = RECORDS_PER_CHUNK;
+        while free_records > 0 {
             end += tls.sealer.rekey_if_due(&mut chunk[end..]);
+            let max_bytes = free_records.min(tls.sealer.records_until_rekey()) * MAX_PLAINTEXT_BYTES;
+            if let NextOutput::Payload(served, range) =
+                self.outgoing.next(max_bytes, self.peer, context.serve, context.counters)
+                && let Some((file, offset_bytes)) =
+                    served.content.file().filter(|_| served.content.memory().is_none())
+                && range.len() >= MAX_PLAINTEXT_BYTES
+            {
+                let records = range.len().div_ceil(MAX_PLAINTEXT_BYTES);
+                let count = range.len();
+                let offset_bytes = offset_bytes + u64::from(range.start);
+                end += tls
+                    .sealer
+                    .seal_file(file, offset_bytes, count, &mut chunk[end..])
+                    .map_err(PathError::Source)?;
+                free_records -= records;
+                copied_bytes += count as u64;
+                payload_bytes += count as u64;
+                context.counters.reads_served += u64::from(self.outgoing.advance(count));
+                continue;
+            }
+            free_records -= 1;
             let record = &mut chunk[end..end + MAX_PLAINTEXT_BYTES + OVERHEAD_BYTES];
             if let NextOutput::Payload(served, range) =
                 self.outgoing.next(MAX_PLAINTEXT_BYTES, self.peer, context.serve, context.counters)

@@ -28,6 +28,9 @@
 //!   extracted keys do not include the traffic secret.
 //! - `update_requested` is never sent, and causes no update in return.
 
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf;
 use rustls::ConnectionTrafficSecrets;
@@ -156,6 +159,39 @@ impl Sealer {
             )
             .expect("a record is within the AEAD input limit");
         content.len() + OVERHEAD_BYTES
+    }
+
+    /// Seals `len` bytes of a file as consecutive records, and returns their length. One call reads them all into their
+    /// records. A mapping would save that copy, but a file that is cut short or a failing disk would raise `SIGBUS`.
+    pub(super) fn seal_file(
+        &mut self,
+        file: &File,
+        mut offset_bytes: u64,
+        len: usize,
+        records: &mut [u8],
+    ) -> io::Result<usize> {
+        const RECORD_BYTES: usize = MAX_PLAINTEXT_BYTES + OVERHEAD_BYTES;
+        let records = &mut records[..len + len.div_ceil(MAX_PLAINTEXT_BYTES) * OVERHEAD_BYTES];
+        let content = |record: &[u8]| HEADER_BYTES..HEADER_BYTES + record.len() - OVERHEAD_BYTES;
+        let mut slices = Vec::from_iter(records.chunks_mut(RECORD_BYTES).map(|record| {
+            let content = content(record);
+            IoSliceMut::new(&mut record[content])
+        }));
+        let mut unread = &mut slices[..];
+        while !unread.is_empty() {
+            let count = rustix::io::retry_on_intr(|| rustix::io::preadv(file, unread, offset_bytes))?;
+            if count == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            IoSliceMut::advance_slices(&mut unread, count);
+            offset_bytes += count as u64;
+        }
+        Ok(records.chunks_mut(RECORD_BYTES).map(|record| self.seal(record, content(record).len())).sum())
+    }
+
+    /// Returns the number of records that may be sealed before the next call of [`Self::rekey_if_due`].
+    pub(super) fn records_until_rekey(&self) -> usize {
+        (RECORDS_PER_KEY - self.generation.sequence) as usize
     }
 
     /// Seals an alert into `record`.

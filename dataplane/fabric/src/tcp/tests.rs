@@ -209,13 +209,18 @@ fn close_notify_is_distinguished_from_truncation() {
     }
 }
 
-/// Serves [`pattern`] for every request.
-struct PatternSource;
+/// Serves [`pattern`] for every request: from memory, or from a file that has this many bytes of it.
+struct PatternSource(Option<usize>);
 
 impl Serve for PatternSource {
     fn serve(&self, _: NodeId, _: &BlobId, _: ReadKind, range: Range<u64>) -> Result<Served, Refusal> {
         let len = (range.end - range.start) as u32;
-        Ok(Served { content: ServedContent::Bytes(pattern(len as usize).into()), len, lease: Box::new(()) })
+        let content = self.0.map_or(ServedContent::Bytes(pattern(len as usize).into()), |file_len| {
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(&[&[0], &pattern(len as usize)[..file_len]].concat()).unwrap();
+            ServedContent::File { file: Arc::new(file), offset_bytes: 1 }
+        });
+        Ok(Served { content, len, lease: Box::new(()) })
     }
 
     fn sent(&self, _: NodeId, _: u64) {}
@@ -228,8 +233,16 @@ fn socket_pair() -> (TcpStream, TcpStream) {
 
 /// Adds `paths` to a fabric, and reads `len` bytes with tag 1 over the first of them.
 fn read_over(paths: Vec<(TcpStream, TlsKeys)>, len: u32) -> Result<Vec<u8>, ReadError> {
+    read_from(PatternSource(None), paths, len)
+}
+
+fn read_from(
+    source: PatternSource,
+    paths: Vec<(TcpStream, TlsKeys)>,
+    len: u32,
+) -> Result<Vec<u8>, ReadError> {
     let options = TcpOptions { stall_timeout: Duration::from_secs(60), ..TcpOptions::default() };
-    let mut tcp = Tcp::new(options, Arc::new(PatternSource)).unwrap();
+    let mut tcp = Tcp::new(options, Arc::new(source)).unwrap();
     for (id, (stream, keys)) in (0..).zip(paths) {
         tcp.add_path(TcpPath { id, peer: NodeId::from_bytes([1; 32]), stream, tls: Some(keys) }).unwrap();
     }
@@ -274,7 +287,8 @@ fn a_truncated_response_fails_the_read() {
 #[test]
 fn keys_are_updated_at_any_position_within_a_chunk() {
     let content = pattern(1 << 20);
-    for records_left in 0..=sealed::RECORDS_PER_CHUNK as u64 + 1 {
+    let positions = 0..=sealed::RECORDS_PER_CHUNK as u64 + 1;
+    for (records_left, file_len) in positions.flat_map(|left| [(left, None), (left, Some(1 << 20))]) {
         let (client, server, _) = handshake(suites()[0]);
         let mut client = TlsKeys::extract(client).unwrap();
         let mut server = TlsKeys::extract(server).unwrap();
@@ -282,7 +296,15 @@ fn keys_are_updated_at_any_position_within_a_chunk() {
             keys.sequence = RECORDS_PER_KEY - records_left;
         }
         let (local, remote) = socket_pair();
-        let result = read_over(vec![(local, client), (remote, server)], 1 << 20);
+        let result = read_from(PatternSource(file_len), vec![(local, client), (remote, server)], 1 << 20);
         assert_eq!(result.map(|bytes| bytes == content), Ok(true), "{records_left} records left");
     }
+}
+
+#[test]
+fn a_file_that_is_cut_short_fails_only_its_read() {
+    let (client, server, _) = handshake(suites()[0]);
+    let (local, remote) = socket_pair();
+    let paths = vec![(local, TlsKeys::extract(client).unwrap()), (remote, TlsKeys::extract(server).unwrap())];
+    assert_eq!(read_from(PatternSource(Some(100_000)), paths, 1 << 20), Err(ReadError::PathClosed));
 }
