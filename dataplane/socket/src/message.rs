@@ -513,6 +513,8 @@ pub enum Request {
     Awaited,
     /// Verifies the piece with this index, and adds it to a blob that a job receives. [`Response::Done`].
     SupplyPiece(BlobId, u64, #[serde(with = "serde_bytes")] Vec<u8>),
+    /// Returns numbers that change whenever the content of the store does. [`Response::Counts`].
+    CountContent,
 }
 
 /// Describes a file that becomes a location of a blob.

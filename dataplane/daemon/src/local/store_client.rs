@@ -171,6 +171,9 @@ impl StoreClient {
                 self.soft_holds.push(store.soft_hold(roots));
                 Response::Done
             }
+            Request::CountContent => {
+                Response::Counts(store.count_content().map_err(|e| store_error(&e))?.into())
+            }
             Request::Touch(blobs) => {
                 store.touch(&blobs).map_err(|e| store_error(&e))?;
                 Response::Stats(stat_blobs(&blobs, |blob| store.stat(blob))?)

@@ -118,6 +118,8 @@ pub enum Response {
     },
     /// To [`Request::Awaited`]. The number counts all pieces that velod has received since its start.
     Awaited(u64, Vec<AwaitedBlob>),
+    /// To [`Request::CountContent`].
+    Counts(Vec<u64>),
 }
 
 /// The sender of a call.

@@ -187,6 +187,7 @@ fn requests() -> Vec<Request> {
         Request::Supersede(blob(), vec![blob()]),
         Request::Awaited,
         Request::SupplyPiece(blob(), 2, b"p".to_vec()),
+        Request::CountContent,
     ]
 }
 
@@ -284,6 +285,7 @@ fn responses() -> Vec<Response> {
             9,
             vec![velo_socket::AwaitedBlob { blob: blob(), pieces: vec![1..2, 3..4], pullers: 5 }],
         ),
+        Response::Counts(vec![1, 2]),
     ]
 }
 

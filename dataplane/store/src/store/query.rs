@@ -300,6 +300,18 @@ impl Store {
         })
     }
 
+    /// Returns numbers that change whenever the content does. Unlike [`Self::usage`], it does not query the disks.
+    ///
+    /// # Errors
+    /// [`StoreError::Database`].
+    pub fn count_content(&self) -> Result<[u64; 8], StoreError> {
+        let Counters { committed, evicted, quarantined, .. } = self.counters();
+        let (files, packs) = self.0.catalog.index.count()?;
+        let packed = self.0.catalog.index.packed_len()?;
+        let (in_place, _) = self.0.references.count();
+        Ok([committed, evicted, quarantined, files, packs, packed, in_place, self.0.slots.count()])
+    }
+
     /// The state of the memory tier.
     pub fn memory_usage(&self) -> crate::MemoryUsage {
         self.0.memory_space.usage()

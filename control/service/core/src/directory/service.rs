@@ -183,7 +183,7 @@ impl DirectoryService {
         let mut last_counters = None;
         loop {
             let start = Instant::now();
-            match self.read_store_counters().await {
+            match self.velod.count_content().await {
                 Ok(changes) if last_counters.as_ref() != Some(&changes) => match self.list_holdings().await {
                     Ok(()) => last_counters = Some(changes),
                     Err(error) => tracing::debug!(%error, "cannot list the store"),
@@ -215,22 +215,6 @@ impl DirectoryService {
     pub fn announce(&self, keys: Vec<Key>) {
         self.index().add_holdings(Instant::now(), keys);
         self.wakeup.notify_one();
-    }
-
-    /// Returns counters that change whenever the content of the store does.
-    async fn read_store_counters(&self) -> Result<Vec<u64>, VelodError> {
-        const COUNTERS: [&str; 7] = [
-            "store_committed_total",
-            "store_evicted_total",
-            "store_quarantined_total",
-            "store_blobs",
-            "store_packs",
-            "store_packed",
-            "store_partial",
-        ];
-        let status = self.velod.status().await?;
-        let values = status.counters.iter().chain(&status.gauges);
-        Ok(values.filter(|(name, _)| COUNTERS.contains(&name.as_str())).map(|(_, value)| *value).collect())
     }
 
     /// Looks up keys in the local index.

@@ -303,6 +303,7 @@ impl Fake {
                     .into(),
                 ..Status::default()
             })),
+            Request::CountContent => Response::Counts(vec![state.blobs.len() as u64]),
             Request::SetMembers(members) => {
                 state.members = members;
                 Response::Done

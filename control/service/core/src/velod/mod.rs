@@ -489,6 +489,12 @@ impl Velod {
         expect!(self.request(Request::Status), "status", Response::Status(status) => *status)
     }
 
+    /// Returns numbers that change whenever the content of the store does.
+    #[boxed]
+    pub async fn count_content(&self) -> Result<Vec<u64>, VelodError> {
+        expect!(self.request(Request::CountContent), "counts", Response::Counts(counts) => counts)
+    }
+
     /// Replaces the list of members.
     #[boxed]
     pub async fn set_members(&self, members: Vec<Member>) -> Result<(), VelodError> {
