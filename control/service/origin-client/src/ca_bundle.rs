@@ -5,6 +5,8 @@ use std::error::Error;
 use std::sync::OnceLock;
 
 use reqwest::{Certificate, Client, ClientBuilder};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 
 use crate::install_tls_provider;
 
@@ -37,4 +39,8 @@ fn read(path: &str) -> Result<Vec<u8>, Box<dyn Error>> {
 pub(crate) fn add_to_builder(builder: ClientBuilder) -> ClientBuilder {
     builder
         .tls_certs_merge(PEM.get().and_then(|pem| Certificate::from_pem_bundle(pem).ok()).unwrap_or_default())
+}
+
+pub(crate) fn certificates() -> impl Iterator<Item = CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(PEM.get().map_or(&[], Vec::as_slice)).flatten()
 }

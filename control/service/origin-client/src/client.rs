@@ -3,22 +3,23 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, Response};
 
+use super::direct::{self, Trust};
 use super::resolver::SpreadingResolver;
 use super::{
     CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, ca_bundle, install_tls_provider,
     servers, trust_store,
 };
 
+pub(super) const USER_AGENT: &str = concat!("velo/", env!("CARGO_PKG_VERSION"));
+
 /// Returns a builder with the settings of all HTTP clients for other servers.
 pub fn client_builder() -> ClientBuilder {
     install_tls_provider();
     // A `Referer` would reveal the secrets of the URL to the target of a redirect.
-    let builder = Client::builder()
-        .connect_timeout(CONNECT_TIMEOUT)
-        .referer(false)
-        .user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")));
+    let builder = Client::builder().connect_timeout(CONNECT_TIMEOUT).referer(false).user_agent(USER_AGENT);
     if trust_store::is_empty() { builder.tls_certs_only([]) } else { builder }
 }
 
@@ -66,15 +67,25 @@ pub(super) fn response_timeout(method: &Method) -> Duration {
 }
 
 /// Sends a request for the file `url`, and records that its server has answered. Returns error responses too.
+/// `direct` lets a range bypass the request's client, which must follow redirects and have that trust.
 pub(super) async fn send(
     url: &str,
     request: RequestBuilder,
     timeout: Duration,
+    direct: Option<Trust>,
 ) -> Result<Response, RemoteError> {
-    let response = tokio::time::timeout(timeout, request.send()).await;
-    let response = response
-        .map_err(|_| RemoteError::NoResponse(url.to_owned()))?
-        .map_err(|error| failed(url, &error))?;
+    let (client, request) = request.build_split();
+    let request = request.map_err(|error| failed(url, &error))?;
+    let sending = async {
+        if let Some(trust) = direct
+            && let Some(response) = direct::send(url, &request, trust).boxed().await?
+        {
+            return Ok(response);
+        }
+        client.execute(request).await.map_err(|error| failed(url, &error))
+    };
+    let response = tokio::time::timeout(timeout, sending).await;
+    let response = response.map_err(|_| RemoteError::NoResponse(url.to_owned()))??;
     if !matches!(response.status().as_u16(), 408 | 429 | 500..) {
         servers::update(url, |state| state.answered_at = Some(tokio::time::Instant::now()));
     }
@@ -84,12 +95,8 @@ pub(super) async fn send(
 /// Converts a transport error. Only its root cause is quoted, because the outer message contains the URL with
 /// its secrets.
 pub fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
-    let mut innermost: &dyn std::error::Error = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
     let url = url.to_owned();
-    let reason = innermost.to_string();
+    let reason = root_cause(error).to_string();
     if error.is_builder() {
         return RemoteError::Url(format!("`{url}` is not a usable URL: {reason}"));
     }
@@ -100,4 +107,11 @@ pub fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
         return RemoteError::no_route(url, &reason);
     }
     RemoteError::Connection { url, reason }
+}
+
+pub(super) fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
 }

@@ -10,6 +10,7 @@ use reqwest::{Method, Response, StatusCode, Version};
 use velo_runtime::boxed;
 
 use super::client::failed;
+use super::direct::SharedBody;
 use super::metered::{MeteredFile, Metering};
 use super::redirect::{Redirect, WebLink};
 use super::response::ErrorResponse;
@@ -25,6 +26,8 @@ pub(super) struct ResponseBody {
     pub(super) chunks: Chunks,
     /// Whether a truncated body can be detected.
     pub(super) has_framing: bool,
+    /// The same bytes as `chunks`, for a range that can be received without a copy.
+    pub(super) direct: Option<SharedBody>,
 }
 
 /// A file on an HTTP server.
@@ -228,8 +231,9 @@ impl HttpFile {
         let url = self.url.clone();
         let is_framed = has_framing(&response);
         let digest = if wants_checksum { self.or_etag(Digest::of_body, &response) } else { Digest::none() };
+        let direct = response.extensions().get().cloned();
         let chunks = response.bytes_stream().map_err(move |error| failed(&url, &error)).boxed();
-        Ok(ResponseBody { chunks: digest.verify(chunks, &self.url), has_framing: is_framed })
+        Ok(ResponseBody { chunks: digest.verify(chunks, &self.url), has_framing: is_framed, direct })
     }
 
     /// Returns the checksum of a response, or else its ETag if that counts as one.

@@ -18,8 +18,7 @@ use velo_peers::hub::{HubLocation, HubRequest, HubResponse};
 use velo_peers::readers::Key;
 
 use super::RemoteError;
-use super::client::{client, no_redirect_client};
-use super::redirect::{WebLink, is_expired, redirect_target};
+use super::redirect::{Redirects, WebLink, is_expired, redirect_target};
 use super::retry::parse_retry_after;
 
 /// Maximum number of redirects for one request.
@@ -131,7 +130,7 @@ impl MeteredFile {
             {
                 let address = address.clone();
                 drop(location);
-                let response = self.request(client(), Method::GET, &address, &headers).await?;
+                let response = self.request(Redirects::Follow, Method::GET, &address, &headers).await?;
                 attempts_left -= 1;
                 if attempts_left == 0 || !is_expired(response.status()) {
                     return Ok(response);
@@ -195,7 +194,7 @@ impl MeteredFile {
     /// Finds the storage URL with HEAD, as the hub's own client does, and requests the range there. A GET without
     /// `Range` would make a hub without separate storage send the whole file.
     async fn resolve_by_head(&self, headers: &HeaderMap) -> Result<(Response, HubLocation), RemoteError> {
-        let head = self.request(no_redirect_client(), Method::HEAD, &self.url, &HeaderMap::new()).await?;
+        let head = self.request(Redirects::Return, Method::HEAD, &self.url, &HeaderMap::new()).await?;
         if head.status() == StatusCode::TOO_MANY_REQUESTS {
             return Ok((head, HubLocation::Unknown));
         }
@@ -217,7 +216,7 @@ impl MeteredFile {
     ) -> Result<(Response, HubLocation), RemoteError> {
         let mut is_reusable = true;
         for _ in 0..MAX_REDIRECTS {
-            let response = self.request(no_redirect_client(), Method::GET, &address, headers).await?;
+            let response = self.request(Redirects::Return, Method::GET, &address, headers).await?;
             let Some(mut next) = redirect_target(&address, &response) else {
                 let location = match response.status().is_success() && is_reusable {
                     false => HubLocation::Unknown,
@@ -229,7 +228,7 @@ impl MeteredFile {
             if headers.contains_key(RANGE) {
                 // This address redirects, so a request without `Range` transfers no content.
                 let repeated =
-                    self.request(no_redirect_client(), Method::GET, &address, &HeaderMap::new()).await?;
+                    self.request(Redirects::Return, Method::GET, &address, &HeaderMap::new()).await?;
                 match redirect_target(&address, &repeated) {
                     Some(target) => next = target,
                     None => is_reusable = false,
@@ -244,13 +243,13 @@ impl MeteredFile {
     /// Sends one request. Only the hub itself receives the token.
     async fn request(
         &self,
-        client: &reqwest::Client,
+        redirects: Redirects,
         method: Method,
         address: &str,
         headers: &HeaderMap,
     ) -> Result<Response, RemoteError> {
         WebLink { url: &self.url, token: self.token.as_deref() }
-            .request(client, method, address, headers)
+            .request(redirects, method, address, headers)
             .await
     }
 }

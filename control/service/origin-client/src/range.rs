@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::link::{Connection, Link};
+use super::receive::{Incoming, Receiver, Scratch, Target};
 use super::retry::RetryBudget;
-use super::{Chunks, Location, Remote, RemoteError, VersionCheck};
+use super::{Chunks, Location, Remote, RemoteError, STALL_TIMEOUT, VersionCheck};
 
 /// Interval at which a request is compared with the others.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -67,21 +68,28 @@ impl Ranges {
     }
 
     /// Downloads a range. Transient failures are retried, and an unexpected version is an error.
+    pub fn receive(self: &Arc<Self>, range: Range<u64>) -> Receiver {
+        Receiver::of_range(self.start(range))
+    }
+
+    /// Like [`Self::receive`], for a caller that has no memory for the bytes.
     pub fn read(self: &Arc<Self>, range: Range<u64>) -> Chunks {
+        let next = |(mut read, mut scratch): (RangeRead, Mutex<Scratch>)| async move {
+            scratch.get_mut().prepare(read.rest.end.saturating_sub(read.rest.start));
+            let len = read.receive(&scratch).await?;
+            Ok((len > 0).then(|| (scratch.get_mut().take(), (read, scratch))))
+        };
+        futures_util::stream::try_unfold((self.start(range), Mutex::default()), next).boxed()
+    }
+
+    fn start(self: &Arc<Self>, range: Range<u64>) -> RangeRead {
         if self.running.fetch_add(1, Ordering::Relaxed) == 0 {
             self.link.files.fetch_add(1, Ordering::Relaxed);
         }
         // Under a rate limit, the duration of a request says nothing about its connection.
         let is_throttled = self.remote.limit.has_rate_limit() || self.is_rate_limited();
-        let read = RangeRead {
-            ranges: Arc::clone(self),
-            rest: range,
-            request: None,
-
-            replacements: if is_throttled { MAX_REPLACEMENTS } else { 0 },
-        };
-        let next = |mut read: RangeRead| async move { Ok(read.next().await?.map(|chunk| (chunk, read))) };
-        futures_util::stream::try_unfold(read, next).boxed()
+        let replacements = if is_throttled { MAX_REPLACEMENTS } else { 0 };
+        RangeRead { ranges: Arc::clone(self), rest: range, request: None, replacements }
     }
 }
 
@@ -90,20 +98,20 @@ struct Request {
     connection: Connection,
     bytes: u64,
     /// `None` until the response begins.
-    body: Option<Chunks>,
+    body: Option<Incoming>,
     check_at: Instant,
 }
 
-struct RangeRead {
+pub(crate) struct RangeRead {
     ranges: Arc<Ranges>,
     rest: Range<u64>,
-    /// The unfinished request, and the time at which the caller got its last chunk.
+    /// The unfinished request, and the time at which the caller got its last bytes.
     request: Option<(Request, Instant)>,
     replacements: u32,
 }
 
 impl RangeRead {
-    async fn next(&mut self) -> Result<Option<Bytes>, RemoteError> {
+    pub(crate) async fn receive(&mut self, target: &Mutex<dyn Target>) -> Result<usize, RemoteError> {
         // The budget starts with each call, because the caller may have waited for its disk.
         let mut retries = RetryBudget::new(self.ranges.read_bytes.load(Ordering::Relaxed) > 0);
         while !self.rest.is_empty() {
@@ -123,7 +131,7 @@ impl RangeRead {
             let Request { connection, bytes, body, check_at } = &mut request;
             let received = tokio::select! {
                 biased;
-                received = receive(&self.ranges, &self.rest, connection, body) => received,
+                received = receive(&self.ranges, &self.rest, connection, body, target) => received,
                 // HTTP/1.1 closes the connection of an unfinished response, so the next request gets another.
                 () = until_slow(remote, connection, *bytes, check_at), if self.replacements < MAX_REPLACEMENTS => {
                     self.replacements += 1;
@@ -131,16 +139,17 @@ impl RangeRead {
                 }
             };
             match received {
-                Ok(mut chunk) => {
-                    // A server may send more than the range, even endlessly.
-                    chunk.truncate(usize::try_from(self.rest.end - self.rest.start).unwrap_or(usize::MAX));
-                    self.rest.start += chunk.len() as u64;
+                Ok(len) => {
+                    self.rest.start += len as u64;
+                    self.ranges.read_bytes.fetch_add(len as u64, Ordering::Relaxed);
+                    remote.limit.consume_bytes(len, remote.url()).await;
+                    connection.record_bytes(len);
                     if self.rest.is_empty() {
                         connection.record_complete(*bytes);
                     } else {
                         self.request = Some((request, Instant::now()));
                     }
-                    return Ok(Some(chunk));
+                    return Ok(len);
                 }
                 Err(error) => {
                     connection.record_error(&error);
@@ -149,7 +158,7 @@ impl RangeRead {
                 }
             }
         }
-        Ok(None)
+        Ok(0)
     }
 }
 
@@ -161,30 +170,33 @@ impl Drop for RangeRead {
     }
 }
 
-/// Returns the next chunk, and sends the request first if necessary.
+/// Receives the next bytes, and sends the request first if necessary. It has written nothing if it is cancelled.
 async fn receive(
     ranges: &Ranges,
     rest: &Range<u64>,
     connection: &Connection,
-    body: &mut Option<Chunks>,
-) -> Result<Bytes, RemoteError> {
-    let chunks = match body {
-        Some(chunks) => chunks,
+    body: &mut Option<Incoming>,
+    target: &Mutex<dyn Target>,
+) -> Result<usize, RemoteError> {
+    let url = ranges.remote.url();
+    let incoming = match body {
+        Some(incoming) => incoming,
         None => {
             // The future of a request is large, and most calls do not need it.
             let response = Box::pin(ranges.remote.open(Some(rest), &ranges.expected)).await?;
             connection.record_response();
-            body.insert(response.chunks)
+            body.insert(Incoming::new(response, url))
         }
     };
-    let chunk = ranges.remote.next_chunk(chunks, &ranges.read_bytes).await?.ok_or_else(|| {
-        RemoteError::Connection {
-            url: ranges.remote.url().to_owned(),
+    // A server may send more than the range, even endlessly.
+    match tokio::time::timeout(STALL_TIMEOUT, incoming.receive(target, rest.end - rest.start)).await {
+        Ok(Ok(0)) => Err(RemoteError::Connection {
+            url: url.to_owned(),
             reason: "the response ended early".to_owned(),
-        }
-    })?;
-    connection.record_bytes(chunk.len());
-    Ok(chunk)
+        }),
+        Ok(received) => received,
+        Err(_) => Err(RemoteError::Stalled(url.to_owned())),
+    }
 }
 
 async fn until_slow(remote: &Remote, connection: &Connection, bytes: u64, check_at: &mut Instant) {

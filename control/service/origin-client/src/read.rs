@@ -136,7 +136,7 @@ impl Remote {
             return Err(RemoteError::Changed(url));
         }
         let chunks = object.into_stream().map_err(move |error| folder_error(&url, &error)).boxed();
-        Ok(ResponseBody { chunks, has_framing: true })
+        Ok(ResponseBody { chunks, has_framing: true, direct: None })
     }
 }
 
@@ -194,7 +194,7 @@ impl PlainDownload {
 
     /// Sends the request, and verifies and skips the bytes that were already delivered.
     async fn restart(&mut self) -> Result<ResponseBody, RemoteError> {
-        let ResponseBody { mut chunks, has_framing: is_framed } =
+        let ResponseBody { mut chunks, has_framing: is_framed, .. } =
             self.remote.open(None, &self.expected).await?;
         let mut bytes_to_skip = self.delivered_bytes;
         let mut hash = blake3::Hasher::new();
@@ -214,6 +214,7 @@ impl PlainDownload {
         Ok(ResponseBody {
             chunks: futures_util::stream::iter(rest).chain(chunks).boxed(),
             has_framing: is_framed,
+            direct: None,
         })
     }
 }

@@ -1,10 +1,18 @@
 //! Reads the ranges of a file from the target of its redirect, so that the link itself gets few requests.
 
 use reqwest::header::{ACCEPT_ENCODING, HeaderMap, LOCATION};
-use reqwest::{Client, Method, Response, StatusCode, Url};
+use reqwest::{Method, Response, StatusCode, Url};
 
 use crate::client::{client, no_redirect_client, response_timeout, send};
+use crate::direct::Trust;
 use crate::{RemoteError, servers};
+
+/// The handling of a response that redirects.
+#[derive(Clone, Copy)]
+pub(crate) enum Redirects {
+    Follow,
+    Return,
+}
 
 /// The URL of a file on a web server, and its bearer token.
 #[derive(Clone, Copy)]
@@ -17,12 +25,16 @@ impl WebLink<'_> {
     /// Sends one request to `address`. Only the link's own server receives the token.
     pub(crate) async fn request(
         self,
-        client: &Client,
+        redirects: Redirects,
         method: Method,
         address: &str,
         headers: &HeaderMap,
     ) -> Result<Response, RemoteError> {
         let timeout = response_timeout(&method);
+        let (client, direct) = match redirects {
+            Redirects::Follow => (client(), Some(Trust::Host)),
+            Redirects::Return => (no_redirect_client(), None),
+        };
         // Compression would change the size and the ranges.
         let mut request =
             client.request(method, address).header(ACCEPT_ENCODING, "identity").headers(headers.clone());
@@ -30,12 +42,12 @@ impl WebLink<'_> {
         if let Some(token) = self.token.filter(|_| origin(self.url) == origin(address)) {
             request = request.bearer_auth(token);
         }
-        send(self.url, request, timeout).await
+        send(self.url, request, timeout, direct).await
     }
 
     /// Requests the link itself, and follows its redirects.
     pub(crate) async fn follow(self, method: Method, headers: &HeaderMap) -> Result<Response, RemoteError> {
-        let response = self.request(client(), method, self.url, headers).await?;
+        let response = self.request(Redirects::Follow, method, self.url, headers).await?;
         if self.was_redirected(&response) {
             servers::update(self.url, |state| state.redirects = true);
         }
@@ -95,13 +107,13 @@ impl Redirect {
             if refused.as_ref() == Some(&*target) {
                 // Without `Range`, because a server may sign its target for that range alone.
                 let response =
-                    link.request(no_redirect_client(), Method::GET, link.url, &HeaderMap::new()).await?;
+                    link.request(Redirects::Return, Method::GET, link.url, &HeaderMap::new()).await?;
                 *target = redirect_target(link.url, &response).map_or(Target::Unknown, Target::At);
             }
             let current = target.clone();
             drop(target);
             let Target::At(address) = &current else { return link.follow(Method::GET, headers).await };
-            let result = link.request(client(), Method::GET, address, headers).await;
+            let result = link.request(Redirects::Follow, Method::GET, address, headers).await;
             if !result.as_ref().is_ok_and(|response| is_expired(response.status())) {
                 // The link may lead to another mirror next time.
                 if !result.as_ref().is_ok_and(|response| !response.status().is_server_error()) {

@@ -10,13 +10,16 @@ pub(super) struct SpreadingResolver;
 
 impl Resolve for SpreadingResolver {
     fn resolve(&self, name: Name) -> Resolving {
-        Box::pin(async move {
-            let mut addresses: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
-            // Without randomness, the order is that of the system.
-            rotate_preferred(&mut addresses, getrandom::u32().unwrap_or(0) as usize);
-            Ok(Box::new(addresses.into_iter()) as Addrs)
-        })
+        Box::pin(async move { Ok(Box::new(resolve(name.as_str()).await?) as Addrs) })
     }
+}
+
+/// Returns the addresses of a host, without a port.
+pub(super) async fn resolve(host: &str) -> std::io::Result<std::vec::IntoIter<SocketAddr>> {
+    let mut addresses: Vec<SocketAddr> = tokio::net::lookup_host((host, 0)).await?.collect();
+    // Without randomness, the order is that of the system.
+    rotate_preferred(&mut addresses, getrandom::u32().unwrap_or(0) as usize);
+    Ok(addresses.into_iter())
 }
 
 /// Rotates the leading addresses of the first family. The system prefers that family because it has a route.

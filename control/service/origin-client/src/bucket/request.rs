@@ -11,6 +11,7 @@ use reqwest::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HeaderMap, HeaderValue};
 use reqwest::{Body, Method, Response};
 
 use crate::client::{bucket_client, send, upload_client};
+use crate::direct::Trust;
 use crate::{FIRST_BYTE_TIMEOUT, HttpFile, RemoteError};
 
 /// Minimum upload rate, from which the timeout is computed.
@@ -121,7 +122,8 @@ impl Request {
         let Self { method, url, address, headers, payload } = self;
         if method.is_safe() {
             let timeout = crate::client::response_timeout(&method);
-            return send(&url, bucket_client().request(method, address).headers(headers), timeout).await;
+            let request = bucket_client().request(method, address).headers(headers);
+            return send(&url, request, timeout, Some(Trust::Buckets)).await;
         }
         let timeout = 2 * FIRST_BYTE_TIMEOUT + Duration::from_secs(payload.size_bytes() / MIN_BYTES_PER_S);
         let request = upload_client().request(method, address).headers(headers);
@@ -130,6 +132,6 @@ impl Request {
             Payload::Memory(bytes) => request.body(bytes),
             Payload::File(file) => request.body(file.into_body()),
         };
-        send(&url, request, timeout).await
+        send(&url, request, timeout, None).await
     }
 }
