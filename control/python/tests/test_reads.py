@@ -5,6 +5,7 @@ import filecmp
 import http.client
 import json
 import os
+import shutil
 import subprocess
 import threading
 from pathlib import Path
@@ -162,6 +163,31 @@ def test_a_large_file_must_match_in_any_order(
             file.seek(0)
             is_right = file.read(32 * MIB) + second_half == path.read_bytes()
             assert is_right
+
+
+@pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
+def test_a_load_does_not_wait_for_the_disk(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    tensors = write_shard(tmp_path / "model/model.safetensors", 8, MIB)
+    running = Running(tmp_path / "node")
+    with Upstream(tmp_path / "model") as upstream, cluster_of([running]):
+        monkeypatch.setenv("HF_ENDPOINT", upstream.url)
+        velod = json.loads((running.node.data_dir / "run/velod.json").read_text())["pid"]
+
+        def committed() -> Any:
+            return dict(running.node.ask("GET", "/v1/status")["counters"])["store_committed_total"]
+
+        # No flush of a file ends while strace runs.
+        stall = ["strace", "-f", "-o", os.devnull, "-e", "trace=fsync", "-e", "inject=fsync:delay_enter=600s", "-p", str(velod)]
+        with subprocess.Popen(stall, stderr=subprocess.PIPE) as strace:
+            try:
+                assert strace.stderr and b"attached" in strace.stderr.readline()
+                numpy.testing.assert_equal(velo.load_file("hf://org/model", node=running.node), tensors)
+                assert committed() == 0
+            finally:
+                strace.kill()
+        wait_until("the file is stored", committed)
+        numpy.testing.assert_equal(velo.load_file("hf://org/model", node=running.node), tensors)
+        assert upstream.sent_bytes < 12 * MIB
 
 
 def test_a_load_waits_for_its_node_but_not_for_ever(tmp_path: Path) -> None:

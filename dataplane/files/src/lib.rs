@@ -51,6 +51,6 @@ pub use encode::{EncodedDelta, EncodedPiece, Encoding, NewVersion, changed_piece
 pub use error::FileError;
 pub use link::link_open_file;
 pub use peer_groups::{peer_groups, peer_process};
-pub use pieces::PieceWriter;
+pub use pieces::{PieceWriter, punch_zeros};
 pub use version::{MAX_CHAIN_LENGTH, Version};
 pub use writeback::begin_writeback;

@@ -30,7 +30,7 @@ const CLAIMED: u8 = 1;
 const SEALED: u8 = 2;
 const PAGE: usize = HUGE_PAGE_BYTES as usize;
 
-/// A shared mapping of a whole file. Nobody else may write to the file or shorten it.
+/// A shared mapping of a whole file. Nobody else may shorten the file, or write to a piece that is claimed or sealed.
 #[derive(Debug)]
 pub struct MappedFile {
     file: File,
@@ -178,6 +178,12 @@ impl MappedFile {
             }
         }
         Ok(())
+    }
+
+    /// Takes the pages of a range out of this process's resident set. They stay allocated.
+    pub fn unmap_pages(&self, range: Range<u64>) {
+        self.mapping
+            .unmap_pages(range.start, range.end.min(self.size_bytes()).saturating_sub(range.start) as usize);
     }
 
     fn allocate_page(&self, offset: usize) -> io::Result<()> {

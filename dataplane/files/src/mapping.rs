@@ -63,6 +63,14 @@ impl Mapping {
             && unsafe { libc::madvise(self.address_of(offset_bytes).cast(), PAGE, COLLAPSE) } == 0
     }
 
+    /// Takes the pages of a range out of this process's resident set. The next access maps them again.
+    pub(crate) fn unmap_pages(&self, offset_bytes: u64, len: usize) {
+        if self.contains(offset_bytes, len) {
+            // SAFETY: the range lies in the mapping, and the advice keeps the content of a shared mapping.
+            let _ = unsafe { mm::madvise(self.address_of(offset_bytes).cast(), len, Advice::LinuxDontNeed) };
+        }
+    }
+
     /// Has the kernel copy bytes into the file, without the lock that a write takes. Returns false if it has not copied
     /// all. The pages do not stay in this process's resident set.
     pub(crate) fn write(&self, bytes: &[u8], offset_bytes: u64) -> bool {
@@ -71,14 +79,11 @@ impl Mapping {
         if !self.contains(offset_bytes, bytes.len()) {
             return false;
         }
-        // SAFETY: the kernel reads `bytes`, and writes within the mapping, as a write to the file would. The advice
-        // keeps the content of a shared mapping.
-        unsafe {
-            let copied =
-                libc::process_vm_writev(libc::getpid(), &raw const source, 1, &raw const target, 1, 0);
-            let _ = mm::madvise(target.iov_base, bytes.len(), Advice::LinuxDontNeed);
-            copied == bytes.len() as isize
-        }
+        // SAFETY: the kernel reads `bytes`, and writes within the mapping, as a write to the file would.
+        let copied =
+            unsafe { libc::process_vm_writev(libc::getpid(), &raw const source, 1, &raw const target, 1, 0) };
+        self.unmap_pages(offset_bytes, bytes.len());
+        copied == bytes.len() as isize
     }
 }
 

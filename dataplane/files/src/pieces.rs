@@ -135,7 +135,7 @@ impl PieceWriter {
         self.exclusively(bytes.len(), |_| file.write_all_at(bytes, offset_bytes))
     }
 
-    /// Writes a piece where the file has no data yet. Zeros stay holes.
+    /// Writes a piece where the file has no data yet, or anywhere in a file on tmpfs. Zeros stay holes.
     ///
     /// # Errors
     /// The I/O error of the write.
@@ -152,7 +152,7 @@ impl PieceWriter {
     /// Allocates extents ahead of dense data, and frees those that turn out to hold zeros.
     fn prepare_extents(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
         let Some(direct) = self.direct.as_ref().filter(|direct| direct.needs_extents) else { return Ok(()) };
-        if zero_blocks(bytes).next().is_some() {
+        if has_zero_block(bytes) {
             if !self.extents.read().is_stopped() {
                 self.extents.write().stop();
             }
@@ -170,12 +170,13 @@ impl PieceWriter {
     /// Copies a dense piece into a file on tmpfs. False if it still needs an ordinary write.
     fn write_to_memory(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<bool> {
         let Some(pages) = &self.pages else { return Ok(false) };
-        let dense = zero_blocks(bytes).next().is_none().then_some(bytes);
-        match pages.prepare(file, offset_bytes, dense)? {
-            true if dense.is_some() => Ok(pages.mapping.write(bytes, offset_bytes)),
-            true => punch_zeros(file, bytes, offset_bytes).map(|()| false),
-            false => Ok(false),
+        let dense = (!has_zero_block(bytes)).then_some(bytes);
+        let has_pages = pages.prepare(file, offset_bytes, dense)?;
+        if dense.is_none() {
+            // A receiver that was interrupted may have left bytes here.
+            punch_zeros(file, bytes, offset_bytes)?;
         }
+        Ok(has_pages && dense.is_some() && pages.mapping.write(bytes, offset_bytes))
     }
 
     /// Records that a piece is all zeros, and frees its extent or its half of a huge page.
@@ -183,11 +184,10 @@ impl PieceWriter {
     /// # Errors
     /// The I/O error of punching the hole.
     pub fn write_hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
-        let has_pages =
-            self.pages.as_ref().map_or(Ok(false), |pages| pages.prepare(file, offset_bytes, None))?;
+        self.pages.as_ref().map(|pages| pages.prepare(file, offset_bytes, None)).transpose()?;
         let mut extents = self.extents.write();
         extents.stop();
-        if has_pages || extents.covers(offset_bytes) {
+        if self.pages.is_some() || extents.covers(offset_bytes) {
             punch(file, offset_bytes, PIECE_BYTES)
         } else {
             Ok(())
@@ -195,13 +195,26 @@ impl PieceWriter {
     }
 }
 
-fn zero_blocks(bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
-    bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| velo_simd::is_zero(block))
+fn has_zero_block(bytes: &[u8]) -> bool {
+    bytes.chunks(BLOCK_BYTES).any(velo_simd::is_zero)
 }
 
-fn punch_zeros(file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
-    zero_blocks(bytes)
-        .try_for_each(|(at, block)| punch(file, offset_bytes + (at * BLOCK_BYTES) as u64, block.len() as u64))
+/// Makes holes of the blocks of zeros in `bytes`, which are or will be at this offset of the file.
+///
+/// # Errors
+/// The I/O error of punching a hole.
+pub fn punch_zeros(file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
+    let mut end = offset_bytes;
+    let mut zeros = 0;
+    for block in bytes.chunks(BLOCK_BYTES) {
+        if velo_simd::is_zero(block) {
+            zeros += block.len() as u64;
+        } else {
+            punch(file, end - zeros, std::mem::take(&mut zeros))?;
+        }
+        end += block.len() as u64;
+    }
+    punch(file, end - zeros, zeros)
 }
 
 #[cfg(test)]
@@ -248,6 +261,24 @@ mod tests {
             assert!(
                 rounds_up || file.metadata().expect("a file").blocks() * 512 <= data_bytes + PIECE_BYTES / 4
             );
+        }
+    }
+
+    #[test]
+    fn a_write_to_memory_replaces_the_bytes_of_an_interrupted_receiver() {
+        for size_bytes in [PIECE_BYTES + 5000, 4 * PIECE_BYTES] {
+            let file = tempfile::tempfile_in("/dev/shm").expect("a file");
+            file.set_len(size_bytes).expect("set file size");
+            let writer = PieceWriter::new(&file, size_bytes);
+            file.write_all_at(&vec![9; size_bytes as usize], 0).expect("free memory");
+            let sparse = [vec![0; 4096], vec![7; 904]].concat();
+            writer
+                .write_hole(&file, 0)
+                .and_then(|()| writer.write(&file, &sparse, PIECE_BYTES))
+                .expect("written");
+            let mut actual = vec![1; PIECE_BYTES as usize + sparse.len()];
+            file.read_exact_at(&mut actual, 0).expect("readable");
+            assert!(actual == [vec![0; PIECE_BYTES as usize], sparse].concat());
         }
     }
 

@@ -39,9 +39,9 @@ pub(crate) struct TmpfsPages {
 }
 
 impl TmpfsPages {
-    /// Returns `None` for a small file, for another file system, and for a descriptor that cannot be mapped.
+    /// Returns `None` for a file of one piece, for another file system, and for a descriptor that cannot be mapped.
     pub(crate) fn of(file: &File, size_bytes: u64) -> Option<Self> {
-        if size_bytes < HUGE_PAGE_BYTES
+        if size_bytes <= PIECE_BYTES
             || !is_on_tmpfs(file)
             || fcntl_getfl(file).ok()? & OFlags::RWMODE != OFlags::RDWR
         {

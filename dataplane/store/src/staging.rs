@@ -76,8 +76,9 @@ pub struct Staging {
     dirty: AtomicBool,
     /// For a draft in the store, the time since which nobody has had it open.
     idle_since: Mutex<Option<Instant>>,
-    /// The commit will flush the file, so writeback starts after each piece.
-    early_writeback: bool,
+    /// Whether writeback starts after each piece, which shortens the commit's flush. That blocks while the disk is busy,
+    /// so it ends with the first local reader.
+    early_writeback: AtomicBool,
     /// `None` if the blob was already stored.
     writer: Option<PieceWriter>,
     /// Replaces `writer` on the memory volume, except for a draft, whose owner writes to the file.
@@ -153,7 +154,7 @@ impl Staging {
             volume: init.reservation.as_ref().map(|reservation| reservation.volume.clone()),
             dirty: AtomicBool::new(init.dirty),
             idle_since: Mutex::new((init.kind == StageKind::Draft).then(Instant::now)),
-            early_writeback: flushed,
+            early_writeback: AtomicBool::new(flushed),
             state: Mutex::new(init.state),
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
             reservation: Mutex::new(init.reservation),
@@ -253,6 +254,7 @@ impl Staging {
 
     /// Records that the partial file has a reader.
     pub(crate) fn note_reader(&self) {
+        self.early_writeback.store(false, Relaxed);
         self.writer.iter().for_each(PieceWriter::note_reader);
     }
 
@@ -333,7 +335,7 @@ impl Staging {
         written.map_err(|error| self.write_error(error, len))?;
         self.shared.counts.copied_bytes.fetch_add(if hole { 0 } else { len }, Relaxed);
         self.shared.counts.write_lock_ns.fetch_add(writer.take_exclusive_time().as_nanos() as u64, Relaxed);
-        if self.early_writeback && !hole {
+        if self.early_writeback.load(Relaxed) && !hole {
             begin_writeback(file, offset, len);
         }
         self.record_piece(index, hole)

@@ -355,8 +355,18 @@ fn a_directory_in_the_way_leaves_no_temporary_file() {
 
 #[test]
 fn no_read_succeeds_with_a_wrong_byte_when_readers_die_and_the_file_changes_or_is_damaged() {
+    read_with_faults(None, &[]);
+}
+
+#[test]
+fn no_wrong_byte_stays_in_the_memory_tier_when_readers_die_and_the_file_changes_or_is_damaged() {
+    read_with_faults(Some("128MiB"), &["--keep-copy"]);
+}
+
+fn read_with_faults(memory: Option<&'static str>, flags: &[&str]) {
     const SIZE: u64 = 24 * MIB + 5;
-    let (bucket, settings) = Bucket::start(4, SIZE as usize);
+    let (bucket, mut settings) = Bucket::start(4, SIZE as usize);
+    settings.memory = memory;
     let mut rng = StdRng::seed_from_u64(4);
     let mut cluster = Cluster::start_with(3, &settings);
     for round in 0..if full() { 30 } else { 5 } {
@@ -365,8 +375,8 @@ fn no_read_succeeds_with_a_wrong_byte_when_readers_die_and_the_file_changes_or_i
         bucket.sent_bytes.store(0, SeqCst);
         bucket.replaced_at.store(rng.random_range(0..2 * SIZE), SeqCst);
         bucket.fault_percent.store(rng.random_range(0..12), SeqCst);
-        let mut gets = [0, 1, 2]
-            .map(|node| cluster.nodes[node].command(&["get", &url, text(&dests[node])]).spawn().unwrap());
+        let get = |node: &Node, dest: &Path| node.command(&[&["get", &url, text(dest)], flags].concat());
+        let mut gets = [0, 1, 2].map(|node| get(&cluster.nodes[node], &dests[node]).spawn().unwrap());
         let victim = rng.random_range(0..3);
         let killed_at = rng.random_range(0..SIZE);
         wait_until("the time of the kill", || {
@@ -384,10 +394,9 @@ fn no_read_succeeds_with_a_wrong_byte_when_readers_die_and_the_file_changes_or_i
         cluster.nodes[victim].up(&[]);
         cluster.wait_for_members();
         for (node, dest) in cluster.nodes.iter().zip(&dests) {
-            wait_until("the repaired object arrives", || {
-                node.run(&["get", &url, text(dest)]).status.success()
-            });
+            wait_until("the repaired object arrives", || get(node, dest).output().unwrap().status.success());
             assert!(fs::read(dest).unwrap() == bucket.versions[1].content, "round {round}");
+            assert_eq!(node.counter("store_memory_used_bytes") >= SIZE, memory.is_some());
         }
     }
 }

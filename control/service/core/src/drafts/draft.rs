@@ -6,12 +6,12 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-
 use tokio::time::Instant;
-use velo_files::{PieceWriter, begin_writeback};
+use velo_files::{PieceWriter, begin_writeback, punch_zeros};
 use velo_object::{
     BlobId, ChainingValue, NodeId, OutboardBuilder, PIECE_BYTES, PieceSet, SizedBlob, chaining_value,
 };
@@ -22,6 +22,7 @@ use velo_socket::{DraftUpdate, ErrorCode, MAX_DRAFT_VALUES, PieceValues};
 use super::DraftError;
 use super::device::Device;
 use super::piece::Piece;
+use super::places::Places;
 use crate::velod::{DraftLink, Velod, VelodError};
 
 /// Maximum wait for the previous owner of a draft, whose last writes may be slow.
@@ -66,7 +67,13 @@ pub struct Draft {
     file: File,
     /// velod writes the pieces from peers to the same file.
     writer: PieceWriter,
+    /// Only for a file of the store that is in memory. The owner of a caller's file could cut it short under a mapping.
+    pub(super) places: Option<Places>,
     pub(super) device: Arc<Device>,
+    /// See [`Self::file`].
+    has_reader: AtomicBool,
+    /// See [`Self::is_verified`].
+    is_verified: AtomicBool,
     size_bytes: Option<u64>,
     is_sink: bool,
     is_clean: bool,
@@ -132,7 +139,10 @@ impl Draft {
         Ok(Arc::new(Self {
             link: link.into(),
             has_ended,
+            places: size_bytes.filter(|_| !is_sink).and_then(|size_bytes| Places::of(&file, size_bytes)),
             device: Device::of(&file),
+            has_reader: AtomicBool::new(false),
+            is_verified: AtomicBool::new(false),
             writer,
             file,
             size_bytes,
@@ -158,8 +168,21 @@ impl Draft {
         state.values.get(&index).copied().filter(|_| state.have.contains(index))
     }
 
-    /// Returns the file that has the pieces.
+    /// Whether it is complete and has matched the server's digest. Readers then need not wait for its commit, which
+    /// waits for the disk.
+    pub fn is_verified(&self) -> bool {
+        self.is_verified.load(Ordering::Acquire)
+    }
+
+    /// See [`Self::is_verified`].
+    pub fn set_verified(&self) {
+        self.is_verified.store(true, Ordering::Release);
+    }
+
+    /// Returns the file that has the pieces, for a reader. Writes then no longer start their writeback, which blocks
+    /// while the disk is busy.
     pub fn file(&self) -> &File {
+        self.has_reader.store(true, Ordering::Relaxed);
         self.writer.note_reader();
         &self.file
     }
@@ -189,59 +212,112 @@ impl Draft {
         self.writer.take_exclusive_time()
     }
 
-    /// Hashes and writes a downloaded piece. Returns the buffer.
-    pub(super) async fn write_piece(self: &Arc<Self>, index: u64, bytes: Piece) -> Result<Piece, DraftError> {
+    /// Allocates the final places of pieces, if they have any.
+    pub(super) async fn allocate(self: &Arc<Self>, pieces: Range<u64>) {
+        if self.places.is_some() {
+            let this = Arc::clone(self);
+            blocking(move || this.places.iter().for_each(|places| places.allocate(pieces.clone()))).await;
+        }
+    }
+
+    /// Lets an empty piece arrive in its final place, if possible.
+    pub(super) fn offer_place(&self, index: u64, piece: &Arc<Mutex<Piece>>) {
+        let has_value = || self.state.lock().values.contains_key(&index);
+        self.places.iter().for_each(|places| places.offer(index, piece, has_value));
+    }
+
+    /// Hashes a complete piece, and writes it unless it has arrived in its place. `piece` is empty afterwards.
+    pub(super) async fn write_piece(
+        self: &Arc<Self>,
+        index: u64,
+        piece: &Mutex<Piece>,
+    ) -> Result<(), DraftError> {
+        let buffered = {
+            // The lock makes an eviction wait until the piece is recorded.
+            let mut locked = piece.lock();
+            let bytes = locked.take();
+            if bytes.is_in_place() {
+                return self.keep_in_place(index, &bytes);
+            }
+            bytes
+        };
         let this = Arc::clone(self);
         let permit = self.device.start_write().await;
         blocking(move || {
             let _permit = permit;
-            this.write(index, &bytes).map(|()| bytes)
+            this.write(index, &buffered)
         })
         .await
+    }
+
+    /// It runs on the thread that has received the piece, whose cache still has the bytes.
+    fn keep_in_place(&self, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
+        let value = chaining_value(index, bytes);
+        self.set_value(index, value)?;
+        let has_ended = self.has_ended.read();
+        if !*has_ended && !self.has(index) {
+            punch_zeros(&self.file, bytes, index * PIECE_BYTES).map_err(file_error)?;
+            self.record_written(index, value);
+        }
+        self.places.iter().for_each(|places| places.forget(index));
+        Ok(())
     }
 
     fn write(&self, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
         let value = chaining_value(index, bytes);
         let offset = index * PIECE_BYTES;
+        self.set_value(index, value)?;
+        self.places.iter().for_each(|places| places.evict(index));
         let has_ended = self.has_ended.read();
-        {
-            let mut state = self.state.lock();
-            if index >= state.have.len() {
-                let message = "a file whose server reports no size may have at most 1 TiB".to_owned();
-                return Err(VelodError::from(velo_socket::Error { code: ErrorCode::Limit, message }).into());
-            }
-            if *state.values.entry(index).or_insert(value) != value {
-                return Err(DraftError::Conflict);
-            }
-            if *has_ended || state.have.contains(index) {
-                return Ok(());
-            }
+        if *has_ended || self.has(index) {
+            return Ok(());
         }
         if std::mem::take(&mut self.state.lock().has_reserved_all) {
             self.writer.expect_all(&self.file);
         }
         let write = if self.is_clean { PieceWriter::write } else { PieceWriter::overwrite };
         write(&self.writer, &self.file, bytes, offset).map_err(file_error)?;
-        begin_writeback(&self.file, offset, bytes.len() as u64);
+        if !self.has_reader.load(Ordering::Relaxed) {
+            begin_writeback(&self.file, offset, bytes.len() as u64);
+        }
+        self.record_written(index, value);
+        Ok(())
+    }
+
+    fn set_value(&self, index: u64, value: ChainingValue) -> Result<(), DraftError> {
+        let mut state = self.state.lock();
+        if index >= state.have.len() {
+            let message = "a file whose server reports no size may have at most 1 TiB".to_owned();
+            return Err(VelodError::from(velo_socket::Error { code: ErrorCode::Limit, message }).into());
+        }
+        if *state.values.entry(index).or_insert(value) != value {
+            return Err(DraftError::Conflict);
+        }
+        Ok(())
+    }
+
+    fn record_written(&self, index: u64, value: ChainingValue) {
         let mut state = self.state.lock();
         state.own += u64::from(state.have.insert(index));
         state.unexpected.remove(index..index + 1);
         state.unreported.push((index, value));
         state.downloaded.push((index, value));
-        Ok(())
     }
 
     /// Accepts the values of pieces that another node has downloaded. They are fetched once they are wanted.
     pub fn expect(&self, values: &[(u64, ChainingValue)]) -> Result<(), DraftError> {
-        let mut state = self.state.lock();
         for &(index, value) in values {
+            let mut state = self.state.lock();
             match state.values.get(&index) {
-                Some(known) if *known == value => {}
-                None if index < state.have.len() => {
-                    state.values.insert(index, value);
-                    state.unexpected.insert(index..index + 1);
-                }
+                Some(known) if *known == value => continue,
+                None if index < state.have.len() => state.values.insert(index, value),
                 _ => return Err(DraftError::Conflict),
+            };
+            drop(state);
+            self.places.iter().for_each(|places| places.evict(index));
+            let mut state = self.state.lock();
+            if !state.have.contains(index) {
+                state.unexpected.insert(index..index + 1);
             }
         }
         Ok(())
@@ -339,6 +415,7 @@ impl Draft {
     /// Deletes all pieces.
     #[boxed]
     pub async fn discard(self: &Arc<Self>) {
+        self.is_verified.store(false, Ordering::Release);
         self.end().await;
         {
             let mut state = self.state.lock();

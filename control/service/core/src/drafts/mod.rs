@@ -3,12 +3,14 @@
 //! A [`Draft`] is velod's blob under a provisional key. [`write_run`] hashes the pieces of one range at their
 //! position, and writes them to the draft's file. [`write_in_order`] does the same for a response that has the whole
 //! file, whose size may be unknown. The commit merges the hashes into the id, so no byte is hashed or written twice.
+//! If the draft is in memory, a range is received directly into its final pages.
 //!
 //! `origin.url` uses this module alone. The imports of URLs add the exchange of pieces with other nodes.
 
 mod device;
 mod draft;
 mod piece;
+mod places;
 mod writer;
 
 use velo_origin_client::RemoteError;

@@ -2,54 +2,26 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use velo_object::{BlobId, PIECE_BYTES, SizedBlob};
-use velo_origin_client::{Chunks, RemoteError};
+use velo_object::{BlobId, PIECE_BYTES, Pieces, SizedBlob};
+use velo_origin_client::{Chunks, Receiver, RemoteError, Target as _};
 use velo_peers::drafts::PieceRanges;
 use velo_runtime::boxed;
 
-use super::piece::Piece;
+use super::piece::{Piece, Spares};
 use super::{Draft, DraftError};
 use crate::velod::{Velod, VelodError};
 
 /// The number of pieces for which a download of unknown size reserves space at a time.
 const RESERVED_PIECES: u64 = 16;
+/// The number of final places that a run allocates at a time. That needs another thread.
+const ALLOCATED_PIECES: u64 = 8;
 
 type Buffer = Arc<Mutex<Piece>>;
-
-/// Empty buffers for pieces, because a new one costs a page fault for each page. Downloads that overlap share them, and
-/// the last one frees them.
-struct Spares(Arc<Mutex<Vec<Piece>>>);
-
-impl Default for Spares {
-    fn default() -> Self {
-        static SHARED: Mutex<Weak<Mutex<Vec<Piece>>>> = Mutex::new(Weak::new());
-        let mut shared = SHARED.lock();
-        let spares = shared.upgrade().unwrap_or_default();
-        *shared = Arc::downgrade(&spares);
-        Self(spares)
-    }
-}
-
-impl Spares {
-    const MAX_COUNT: usize = 64;
-
-    fn take(&self) -> Piece {
-        self.0.lock().pop().unwrap_or_default()
-    }
-
-    fn put(&self, mut buffer: Piece) {
-        buffer.clear();
-        let mut spares = self.0.lock();
-        if spares.len() < Self::MAX_COUNT {
-            spares.push(buffer);
-        }
-    }
-}
 
 /// The bytes of one download that have arrived: its draft, and the pieces that are not complete yet.
 #[derive(Default)]
@@ -110,7 +82,7 @@ struct Filler<'a> {
 
 impl<'a> Filler<'a> {
     fn new(arrivals: &'a Arrivals, index: u64) -> Self {
-        let buffer = Buffer::default();
+        let buffer = Arc::new(Mutex::new(Piece::new(&arrivals.spares)));
         arrivals.incomplete.lock().insert(index, Arc::clone(&buffer));
         Self { arrivals, index, buffer }
     }
@@ -118,11 +90,9 @@ impl<'a> Filler<'a> {
     /// Moves bytes from the front of `chunk` into the piece. Returns whether it is full.
     fn fill(&self, chunk: &mut &[u8]) -> bool {
         let mut buffer = self.buffer.lock();
-        if buffer.is_empty() {
-            *buffer = self.arrivals.spares.take();
-        }
         let (head, rest) = chunk.split_at(chunk.len().min(PIECE_BYTES as usize - buffer.len()));
-        buffer.extend_from_slice(head);
+        buffer.spare()[..head.len()].copy_from_slice(head);
+        buffer.advance(head.len());
         *chunk = rest;
         buffer.len() == PIECE_BYTES as usize
     }
@@ -132,10 +102,7 @@ impl<'a> Filler<'a> {
     }
 
     async fn write(&self, draft: &Arc<Draft>) -> Result<(), DraftError> {
-        let bytes = std::mem::take(&mut *self.buffer.lock());
-        let bytes = draft.write_piece(self.index, bytes).await?;
-
-        self.arrivals.spares.put(bytes);
+        draft.write_piece(self.index, &self.buffer).await?;
         self.arrivals.notify();
         Ok(())
     }
@@ -156,41 +123,60 @@ impl Drop for Filler<'_> {
     }
 }
 
-/// Writes a range that begins at a piece, and ends at one or with the file. `read` must give exactly the bytes of
-/// its argument. A stalled device ends the response, because other downloads need the connection.
+/// The pieces whose final places a run has allocated. They leave the resident set together.
+struct Allocated<'a> {
+    draft: &'a Draft,
+    pieces: Range<u64>,
+}
+
+impl Drop for Allocated<'_> {
+    fn drop(&mut self) {
+        self.draft.places.iter().for_each(|places| places.unmap(self.pieces.clone()));
+    }
+}
+
+/// Writes a range that begins at a piece, and ends at one or with the file. `receive` must give exactly the bytes of
+/// its argument. The result of `on_write` is kept while a piece is written. A stalled device ends the response, because
+/// other downloads need the connection.
 #[boxed]
 pub async fn write_run(
     draft: &Arc<Draft>,
     arrivals: &Arrivals,
     bytes: Range<u64>,
-    read: &(dyn Fn(Range<u64>) -> Chunks + Sync),
+    receive: &(dyn Fn(Range<u64>) -> Receiver + Sync),
+    on_write: &(dyn Fn() -> Arc<()> + Sync),
 ) -> Result<(), DraftError> {
-    let mut filler = Filler::new(arrivals, bytes.start / PIECE_BYTES);
-    let mut chunks = None;
-    while let Some(chunk) =
-        chunks.get_or_insert_with(|| read(filler.position()..bytes.end)).try_next().await?
-    {
-        let mut rest = &chunk[..];
-        while !rest.is_empty() {
-            let is_full = filler.fill(&mut rest);
-            let is_last = filler.position() >= bytes.end;
-            if is_full || is_last {
-                let mut write = std::pin::pin!(filler.write(draft));
-                tokio::select! {
-                    biased;
-                    written = &mut write => written?,
-                    () = draft.device.stalled() => {
-                        chunks = None;
-                        write.await?;
-                    }
-                }
-            }
-            if is_last {
+    let pieces = Pieces::new(bytes.end).covering(bytes.clone());
+    let mut receiver = Some(receive(bytes.clone()));
+    let mut allocated = Allocated { draft, pieces: 0..0 };
+    for index in pieces.clone() {
+        if index >= allocated.pieces.end {
+            // The request waits only for the first place.
+            let count = if index == pieces.start { 1 } else { ALLOCATED_PIECES };
+            allocated =
+                Allocated { draft, pieces: index..pieces.end.min((index + count).next_multiple_of(2)) };
+            draft.allocate(allocated.pieces.clone()).await;
+        }
+        let filler = Filler::new(arrivals, index);
+        draft.offer_place(index, &filler.buffer);
+        let source = receiver.get_or_insert_with(|| receive(index * PIECE_BYTES..bytes.end));
+        while filler.position() < bytes.end.min((index + 1) * PIECE_BYTES) {
+            if source.receive(&*filler.buffer).await? == 0 {
                 return Ok(());
-            } else if is_full {
-                filler = Filler::new(arrivals, filler.index + 1);
             }
         }
+        let _writing = on_write();
+        let mut write = std::pin::pin!(filler.write(draft));
+        tokio::select! {
+            biased;
+            written = &mut write => written?,
+            () = draft.device.stalled() => {
+                receiver = None;
+                write.await?;
+            }
+        }
+        // A fast connection never waits, and would keep its thread from other requests.
+        tokio::task::yield_now().await;
     }
     Ok(())
 }
@@ -287,14 +273,10 @@ pub async fn write_in_order(
     if file.size_bytes.is_some_and(|size| size != size_bytes) {
         return Err(wrong_size());
     }
-    let last = std::mem::take(&mut *filler.buffer.lock());
-    let Some(draft) = draft else {
-        let content = last.to_vec();
-        arrivals.spares.put(last);
-        return Ok(Written::Memory(content));
-    };
+    let last = Mutex::new(filler.buffer.lock().take());
+    let Some(draft) = draft else { return Ok(Written::Memory(last.into_inner().to_vec())) };
     // Readers would take the short last piece of a file of unknown size for a full one.
     arrivals.set_draft(None);
-    draft.write_piece(filler.index, last).await?;
+    draft.write_piece(filler.index, &last).await?;
     Ok(Written::Draft(draft, size_bytes))
 }

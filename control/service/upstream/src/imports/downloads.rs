@@ -161,6 +161,10 @@ impl Downloads {
                 if download.writes.is_stalled() && download.arrivals.draft().is_none() {
                     return false;
                 }
+                // Its readers do not wait for the commit.
+                if download.arrivals.draft().is_some_and(|draft| draft.is_verified()) {
+                    return false;
+                }
                 let wants = download.wants.lock();
                 let is_satisfied = download.is_satisfied.load(Ordering::Relaxed);
                 // An idle draft must not keep the reader of another file waiting.

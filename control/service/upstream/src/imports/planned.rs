@@ -92,13 +92,14 @@ impl PlannedDownload {
         (!draft.is_sink()).then(|| (download.draft_key(&self.downloads.context.mappings), draft))
     }
 
-    /// Waits until the download has ended, or the draft has these pieces.
+    /// Waits until the download has ended, or the draft is verified or has these pieces.
     pub(crate) async fn wait(&self, pieces: Option<Range<u64>>, timeout: Duration) {
         let Some(want) = self.wants.first() else { return };
         let mut arrivals = want.download.arrivals.subscribe();
         let mut result = want.download.result.subscribe();
         let has_pieces = |(_, draft): (BlobId, Arc<Draft>)| {
-            pieces.clone().is_some_and(|mut pieces| pieces.all(|index| draft.has(index)))
+            draft.is_verified()
+                || pieces.clone().is_some_and(|mut pieces| pieces.all(|index| draft.has(index)))
         };
         let arrived = arrivals.wait_for(|()| self.draft().is_some_and(has_pieces)).map(drop);
         let ended = result.wait_for(Option::is_some).map(drop);
@@ -136,6 +137,14 @@ impl PlannedDownload {
     /// Checks that the recorded pieces belong to the verified blob, which this node has or is fetching.
     pub(crate) async fn confirm(&self, blob: BlobId) -> Result<(), ImportError> {
         self.served.confirm(&self.downloads.context.velod, blob, &self.access.file.url).await
+    }
+
+    /// Returns whether the draft is verified, and checks that the recorded pieces belong to it.
+    pub(crate) fn confirm_draft(&self) -> Result<bool, ImportError> {
+        let Some((_, draft)) = self.draft().filter(|(_, draft)| draft.is_verified()) else {
+            return Ok(false);
+        };
+        self.served.confirm_draft(&draft, &self.access.file.url).map(|()| true)
     }
 
     /// Advances the digest of a file that is larger than the store.

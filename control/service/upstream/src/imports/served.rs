@@ -79,6 +79,14 @@ impl Served {
         damaged_unless(values.is_empty(), url)
     }
 
+    /// Like [`Self::confirm`], for a verified draft.
+    pub(super) fn confirm_draft(&self, draft: &Draft, url: &str) -> Result<(), ImportError> {
+        damaged_unless(
+            self.values.lock().iter().all(|(index, value)| draft.value(*index) == Some(*value)),
+            url,
+        )
+    }
+
     /// Adds the next pieces of a draft to the digest, up to the first missing one. Fails once the digest has not matched.
     pub(super) async fn pass(
         self: &Arc<Self>,

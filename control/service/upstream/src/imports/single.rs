@@ -116,7 +116,7 @@ fn open(context: &Context, download: &Download) -> Result<Chunks, ImportError> {
         Some(part) => Ranges::new(remote, expected, read_bytes).read(part),
         None => remote.read(expected, read_bytes),
     };
-    Ok(download.writes.writer().track(digest.verify(chunks, &file.url)))
+    Ok(download.writes.track(digest.verify(chunks, &file.url)))
 }
 
 async fn cross_check(

@@ -48,25 +48,13 @@ impl Writes {
         self.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled
     }
 
-    pub(super) fn writer(&self) -> Writer {
-        Writer { pending: Arc::downgrade(&self.pending), operation: Arc::default() }
-    }
-}
-
-/// A task that writes responses to the file.
-#[derive(Clone)]
-pub(super) struct Writer {
-    pending: Weak<()>,
-    operation: Arc<Mutex<Option<Arc<()>>>>,
-}
-
-impl Writer {
-    /// Counts a write as pending from the arrival of a chunk until the task asks for the next.
+    /// Counts a write as pending from the arrival of a chunk until its task asks for the next.
     pub(super) fn track(&self, mut chunks: Chunks) -> Chunks {
-        let Self { pending, operation } = self.clone();
+        let pending = Arc::downgrade(&self.pending);
+        let mut operation = None;
         Box::pin(futures_util::stream::poll_fn(move |context| {
             let polled = chunks.poll_next_unpin(context);
-            *operation.lock() = if polled.is_ready() { pending.upgrade() } else { None };
+            drop(std::mem::replace(&mut operation, polled.is_ready().then(|| pending.upgrade())));
             polled
         }))
     }

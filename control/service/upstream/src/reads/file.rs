@@ -134,6 +134,9 @@ impl FileRead {
             download.wait(awaited, WAIT).await;
             // The next request starts the job for a blob that another member has.
             download.poll()?;
+            if !planned.seen.is_empty() && download.confirm_draft()? {
+                return Ok(ReadView { verified: true, ..ReadView::default() });
+            }
             let mut view = draft_view(download, share)?;
             if self.is_oversized {
                 match download.pass().await? {

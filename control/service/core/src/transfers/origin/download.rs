@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _};
+use futures_util::TryStreamExt as _;
+use tokio::task::JoinSet;
 use velo_object::{BlobId, PIECE_BYTES, Pieces};
 use velo_origin_client::{Ranges, Remote, RemoteError, VersionCheck};
 use velo_peers::drafts::PieceRanges;
 use velo_peers::readers::RANGE_BYTES;
+use velo_runtime::task::scoped;
 use velo_socket::ErrorCode;
 
 use super::OriginError;
@@ -75,7 +77,7 @@ async fn read_ranges(
             .try_collect::<Vec<_>>()
             .await?;
     }
-    let arrivals = Arrivals::default();
+    let arrivals = Arc::new(Arrivals::default());
     let all = PieceRanges::from_iter(std::iter::once(0..Pieces::new(size_bytes).count()));
     let open = || async {
         let draft = Draft::open(velod, key, Some(size_bytes), true).await?;
@@ -91,20 +93,29 @@ async fn read_ranges(
     let missing = (0..have.len()).filter(|index| !have.contains(*index));
     let mut missing: PieceRanges = missing.map(|index| index..index + 1).collect();
     let ranges = Ranges::new(remote.clone(), VersionCheck::Hash, Arc::clone(read_bytes));
-    let read = |bytes| ranges.read(bytes);
-    let mut running = FuturesUnordered::new();
+    // A run decrypts and hashes on its own task.
+    let mut running = JoinSet::new();
     loop {
         while running.len() < ranges.window()
             && let Some(run) = missing.first().map(|gap| gap.start..gap.end.min(gap.start + RUN_PIECES))
         {
             let bytes = run.start * PIECE_BYTES..size_bytes.min(run.end * PIECE_BYTES);
-            running.push(write_run(&draft, &arrivals, bytes, &read));
+            let draft = Arc::clone(&draft);
+            let arrivals = Arc::clone(&arrivals);
+            let ranges = Arc::clone(&ranges);
+            running.spawn(scoped(async move {
+                write_run(&draft, &arrivals, bytes, &|rest| ranges.receive(rest), &Arc::default).await
+            }));
             missing.remove(run);
         }
-        let Some(result) = running.next().await else {
+        let Some(result) = running.join_next().await else {
             return Ok(Written::Draft(Arc::clone(&draft), size_bytes));
         };
         draft.update(&all, Vec::new()).await?;
-        result?;
+        match result {
+            Ok(written) => written?,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(error) => return Err(VelodError::Down(error.to_string()).into()),
+        }
     }
 }

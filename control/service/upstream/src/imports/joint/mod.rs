@@ -324,7 +324,7 @@ impl Joint {
         let size_bytes = self.pieces.size_bytes();
         if let Some(mapped) = self.mapped.take() {
             if self.draft.id(size_bytes) == mapped.0.blob {
-                self.draft.commit(size_bytes).await?;
+                self.commit().await?;
             } else {
                 self.draft.discard().await;
             }
@@ -342,7 +342,7 @@ impl Joint {
         {
             return Ok(None);
         }
-        let blob = self.draft.commit(size_bytes).await?.blob;
+        let blob = self.commit().await?;
         let file = &self.download.access.file;
         let url = redact_url(&file.url);
         let ms = self.started.elapsed().as_millis() as u64;
@@ -351,6 +351,13 @@ impl Joint {
         context.witnesses.publish(vec![(file.key(), mapped.1.clone())]).await?;
         self.end = Some(End::Mapped(mapped.1.clone()));
         Ok(Some(mapped))
+    }
+
+    /// Releases the readers of the verified draft, and makes it a blob.
+    async fn commit(&self) -> Result<BlobId, ImportError> {
+        self.draft.set_verified();
+        self.download.arrivals.notify();
+        Ok(self.draft.commit(self.pieces.size_bytes()).await?.blob)
     }
 
     fn report_due(&self) -> Instant {

@@ -72,17 +72,15 @@ impl Runs {
         let mirror = self.is_mirrored().then(|| self.remote.clone());
         let ranges = Arc::clone(&self.ranges);
         let task = self.tasks.spawn(scoped(async move {
-            let writer = download.writes.writer();
-            let read = |rest| {
-                writer.track(match &mirror {
-                    Some(remote) => {
-                        remote.read_for_mirror(Some(rest), Arc::clone(&download.read_bytes), Arc::default())
-                    }
-                    None => ranges.read(rest),
-                })
+            let receive = |rest| match &mirror {
+                Some(remote) => remote
+                    .read_for_mirror(Some(rest), Arc::clone(&download.read_bytes), Arc::default())
+                    .into(),
+                None => ranges.receive(rest),
             };
             let started = Instant::now();
-            write_run(&draft, &download.arrivals, bytes, &read).await.map(|()| (pieces, started.elapsed()))
+            write_run(&draft, &download.arrivals, bytes, &receive, &|| download.writes.begin()).await?;
+            Ok((pieces, started.elapsed()))
         }));
         self.running.push((run, task));
     }
