@@ -8,6 +8,14 @@ fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn 
     std::iter::successors(Some(error), |&error| error.source())
 }
 
+/// Returns the last source of an error.
+pub(super) fn root_cause(mut error: &dyn Error) -> &dyn Error {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
+}
+
 /// Formats an error with its sources, on one line.
 pub(super) fn error_chain(error: &(dyn Error + 'static)) -> String {
     let mut reason = error.to_string();

@@ -4,16 +4,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use reqwest::{Client, ClientBuilder, Method, RequestBuilder, Response};
+use reqwest::header::{AUTHORIZATION, COOKIE, HOST, LOCATION};
+use reqwest::{Client, ClientBuilder, Method, Request, RequestBuilder, Response};
 
+use super::USER_AGENT;
+use super::causes::root_cause;
 use super::direct::{self, Trust};
 use super::resolver::SpreadingResolver;
 use super::{
     CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, ca_bundle, install_tls_provider,
     servers, trust_store,
 };
-
-pub(super) const USER_AGENT: &str = concat!("velo/", env!("CARGO_PKG_VERSION"));
 
 /// Returns a builder with the settings of all HTTP clients for other servers.
 pub fn client_builder() -> ClientBuilder {
@@ -75,10 +76,11 @@ pub(super) async fn send(
     direct: Option<Trust>,
 ) -> Result<Response, RemoteError> {
     let (client, request) = request.build_split();
-    let request = request.map_err(|error| failed(url, &error))?;
+    let mut request = request.map_err(|error| failed(url, &error))?;
     let sending = async {
         if let Some(trust) = direct
             && let Some(response) = direct::send(url, &request, trust).boxed().await?
+            && !redirect(&mut request, &response)
         {
             return Ok(response);
         }
@@ -90,6 +92,26 @@ pub(super) async fn send(
         servers::update(url, |state| state.answered_at = Some(tokio::time::Instant::now()));
     }
     Ok(response)
+}
+
+/// Turns a request into that for the target of its response, if that is a redirect. Returns whether it was.
+///
+/// Asking the first server again would use up a link that works only once.
+fn redirect(request: &mut Request, response: &Response) -> bool {
+    let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
+    let location = response.headers().get(LOCATION).filter(|_| is_redirect);
+    let Some(target) =
+        location.and_then(|text| request.url().join(str::from_utf8(text.as_bytes()).ok()?).ok())
+    else {
+        return false;
+    };
+    if target.origin() != request.url().origin() {
+        for name in [AUTHORIZATION, COOKIE, HOST] {
+            request.headers_mut().remove(name);
+        }
+    }
+    *request.url_mut() = target;
+    true
 }
 
 /// Converts a transport error. Only its root cause is quoted, because the outer message contains the URL with
@@ -107,11 +129,4 @@ pub fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
         return RemoteError::no_route(url, &reason);
     }
     RemoteError::Connection { url, reason }
-}
-
-pub(super) fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error
 }

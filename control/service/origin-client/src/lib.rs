@@ -17,6 +17,7 @@ mod digest;
 mod direct;
 pub mod health;
 mod http;
+mod incoming;
 mod limit;
 mod link;
 mod listing;
@@ -38,6 +39,7 @@ mod sequential;
 mod servers;
 mod service;
 mod storage;
+mod target;
 mod trust_store;
 mod validator;
 mod xml;
@@ -66,11 +68,12 @@ pub use objects::ObjectStores;
 pub use pipe::PipeWriter;
 pub use probe::ProbeResult;
 pub use range::Ranges;
-pub use receive::{Receiver, Target};
+pub use receive::Receiver;
 pub use retry::with_retries;
 pub use servers::{current_delay, record_delay, server, wait_for_outage};
 pub use service::{split_bucket, url_of_version};
 pub use storage::{Multipart, Storage};
+pub use target::Target;
 pub use validator::{Validator, VersionCheck};
 pub use velo_api::{redact_url, redact_urls_in};
 pub use xml::Element;
@@ -81,6 +84,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a metadata request, and between two chunks of a body.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const USER_AGENT: &str = concat!("velo/", env!("CARGO_PKG_VERSION"));
 
 /// The bytes of a file, in order.
 pub type Chunks = BoxStream<'static, Result<bytes::Bytes, RemoteError>>;

@@ -10,9 +10,10 @@ use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
+use super::incoming::Incoming;
 use super::link::{Connection, Link};
-use super::receive::{Incoming, Receiver, Scratch, Target};
 use super::retry::RetryBudget;
+use super::target::{Scratch, Target};
 use super::{Chunks, Location, Remote, RemoteError, STALL_TIMEOUT, VersionCheck};
 
 /// Interval at which a request is compared with the others.
@@ -67,12 +68,7 @@ impl Ranges {
         matches!(&self.remote.location, Location::Http(file) if file.is_rate_limited())
     }
 
-    /// Downloads a range. Transient failures are retried, and an unexpected version is an error.
-    pub fn receive(self: &Arc<Self>, range: Range<u64>) -> Receiver {
-        Receiver::of_range(self.start(range))
-    }
-
-    /// Like [`Self::receive`], for a caller that has no memory for the bytes.
+    /// Downloads a range, like [`crate::Receiver::of_range`], for a caller that has no memory for the bytes.
     pub fn read(self: &Arc<Self>, range: Range<u64>) -> Chunks {
         let next = |(mut read, mut scratch): (RangeRead, Mutex<Scratch>)| async move {
             scratch.get_mut().prepare(read.rest.end.saturating_sub(read.rest.start));
@@ -82,7 +78,7 @@ impl Ranges {
         futures_util::stream::try_unfold((self.start(range), Mutex::default()), next).boxed()
     }
 
-    fn start(self: &Arc<Self>, range: Range<u64>) -> RangeRead {
+    pub(crate) fn start(self: &Arc<Self>, range: Range<u64>) -> RangeRead {
         if self.running.fetch_add(1, Ordering::Relaxed) == 0 {
             self.link.files.fetch_add(1, Ordering::Relaxed);
         }

@@ -3,13 +3,17 @@
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
-use tokio::io::{AsyncRead as _, ReadBuf};
+use tokio::io::{AsyncRead as _, AsyncReadExt as _, ReadBuf};
 
 use super::SMALL_READ_BYTES;
 use super::connection::Connection;
 use super::framing::{Framing, Head, Next};
+
+/// The wait for the end of a chunked body whose content has been read.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Dropping it before its end closes the connection.
 pub(crate) struct Body {
@@ -90,4 +94,32 @@ impl Body {
             connection.keep_idle();
         }
     }
+}
+
+/// A caller that has all bytes of its range does not read the last, empty chunk.
+impl Drop for Body {
+    fn drop(&mut self) {
+        if self.framing == Framing::Chunk(0)
+            && self.keeps_connection
+            && let Some(connection) = self.connection.take()
+        {
+            let ending = keep_after_last_chunk(connection, std::mem::take(&mut self.input));
+            velo_runtime::spawn_shared(async { _ = tokio::time::timeout(END_TIMEOUT, ending).await });
+        }
+    }
+}
+
+/// Keeps a connection that is at the end of a chunk, unless more content follows.
+async fn keep_after_last_chunk(mut connection: Connection, mut input: BytesMut) -> io::Result<()> {
+    let mut framing = Framing::Chunk(0);
+    while framing.next(&mut input)? == Next::Framing {
+        input.reserve(SMALL_READ_BYTES);
+        if connection.stream.read_buf(&mut input).await? == 0 {
+            return Ok(());
+        }
+    }
+    if framing == Framing::Rest(0) && input.is_empty() {
+        connection.keep_idle();
+    }
+    Ok(())
 }

@@ -22,6 +22,8 @@ use crate::{CONNECT_TIMEOUT, ca_bundle, install_tls_provider, resolver};
 
 /// S3 closes a connection after about this time without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The kernel probes a silent connection after this time, and gives up after twice this time, as for `reqwest`.
+const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The size of a read from a socket with TLS. `rustls` itself would read 4 KiB at a time.
 const TLS_READ_BYTES: usize = 128 << 10;
 
@@ -118,6 +120,9 @@ async fn connect(server: &Server) -> Result<Box<dyn Stream>, Box<dyn Error + Sen
     let mut connector = HttpConnector::new_with_resolver(tower::service_fn(resolve));
     connector.enforce_http(false);
     connector.set_nodelay(true);
+    connector.set_keepalive(Some(KEEPALIVE));
+    connector.set_keepalive_interval(Some(KEEPALIVE));
+    connector.set_tcp_user_timeout(Some(2 * KEEPALIVE));
     // It divides this time among the addresses.
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
     let socket = connector.oneshot(server.origin.clone()).await?.into_inner();

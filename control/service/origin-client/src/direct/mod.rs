@@ -15,7 +15,7 @@ use axum::http;
 use bytes::BytesMut;
 use futures_util::stream::try_unfold;
 use parking_lot::Mutex;
-use reqwest::header::{ACCEPT, HOST, LOCATION, RANGE, USER_AGENT};
+use reqwest::header::{ACCEPT, HOST, RANGE, USER_AGENT};
 use reqwest::{Method, Request, Response, ResponseBuilderExt as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -23,8 +23,9 @@ pub(crate) use self::body::Body;
 pub(crate) use self::connection::Trust;
 use self::connection::{Connection, Server};
 use self::framing::Head;
-use crate::receive::{CHUNK_BYTES, Scratch, Target as _};
-use crate::{FIRST_BYTE_TIMEOUT, RemoteError, client, servers};
+use crate::causes::root_cause;
+use crate::target::{CHUNK_BYTES, Scratch, Target as _};
+use crate::{FIRST_BYTE_TIMEOUT, RemoteError};
 
 /// The size of a read for a head or for framing. The part of a body that comes with it is copied.
 const SMALL_READ_BYTES: usize = 2 << 10;
@@ -39,23 +40,15 @@ impl SharedBody {
     }
 }
 
-/// Sends a request for the file `url`. Returns `None` if `reqwest` must send it.
+/// Sends a request for the file `url`. Returns `None` if `reqwest` must send it. A redirect is returned as it is.
 pub(crate) async fn send(
     url: &str,
     request: &Request,
     trust: Trust,
 ) -> Result<Option<Response>, RemoteError> {
-    let address = request.url().as_str();
     let is_range = request.method() == Method::GET && request.headers().contains_key(RANGE);
     let Some(server) = is_range.then(|| Server::of(request.url(), trust)).flatten() else { return Ok(None) };
-    if servers::state(address).redirects {
-        return Ok(None);
-    }
     let (head, body) = exchange(url, server, &encode(request)).await?;
-    if head.status.is_redirection() && head.headers.contains_key(LOCATION) {
-        servers::update(address, |state| state.redirects = true);
-        return Ok(None);
-    }
     let body = SharedBody(Arc::new(Mutex::new(Some(body))));
     let builder = http::Response::builder().url(request.url().clone()).extension(body.clone());
     let mut response = builder.body(as_stream(body)).expect("the default head is valid");
@@ -71,7 +64,7 @@ fn encode(request: &Request) -> Vec<u8> {
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
     let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
     let host = format!("{}{port}", url.host_str().unwrap_or_default());
-    let defaults = [(HOST, host.as_str()), (USER_AGENT, client::USER_AGENT), (ACCEPT, "*/*")];
+    let defaults = [(HOST, host.as_str()), (USER_AGENT, crate::USER_AGENT), (ACCEPT, "*/*")];
     let defaults = defaults.iter().filter(|(name, _)| !request.headers().contains_key(name));
     let headers = defaults
         .map(|(name, value)| (name, value.as_bytes()))
@@ -90,9 +83,9 @@ async fn exchange(url: &str, server: Server, request: &[u8]) -> Result<(Head, Bo
         let is_reused = idle.is_some();
         let mut connection = match idle.take() {
             Some(connection) => connection,
-            None => Connection::open(server.clone()).await.map_err(|error| {
-                RemoteError::no_route(url.to_owned(), &client::root_cause(&*error).to_string())
-            })?,
+            None => Connection::open(server.clone())
+                .await
+                .map_err(|error| RemoteError::no_route(url.to_owned(), &root_cause(&*error).to_string()))?,
         };
         let mut input = BytesMut::new();
         match read_head(&mut connection, request, &mut input).await {
@@ -124,7 +117,7 @@ async fn read_head(connection: &mut Connection, request: &[u8], input: &mut Byte
 
 /// Converts the error of an open connection.
 pub(crate) fn interrupted(url: &str, error: &io::Error) -> RemoteError {
-    RemoteError::Connection { url: url.to_owned(), reason: client::root_cause(error).to_string() }
+    RemoteError::Connection { url: url.to_owned(), reason: root_cause(error).to_string() }
 }
 
 /// Returns the body for callers that read the response like any other.

@@ -113,7 +113,7 @@ async fn serve(responses: &'static [&'static str], tls: Option<TlsAcceptor>) -> 
 }
 
 async fn get(url: &str, trust: Trust) -> Result<Option<Response>, RemoteError> {
-    send(url, &client::client().get(url).header(RANGE, "bytes=0-6").build().unwrap(), trust).await
+    send(url, &crate::client::client().get(url).header(RANGE, "bytes=0-6").build().unwrap(), trust).await
 }
 
 async fn text(url: &str, trust: Trust) -> reqwest::Result<String> {
@@ -131,6 +131,19 @@ async fn a_connection_is_reused_until_its_server_closes_it() {
 }
 
 #[tokio::test]
+async fn a_connection_is_reused_if_only_the_last_chunk_is_unread() {
+    const CHUNKED: &str = "HTTP/1.1 206 OK\r\nTransfer-Encoding: chunked\r\n\r\n7\r\ncontent\r\n0\r\n\r\n";
+    let (url, connections) = serve(&[CHUNKED, CHUNKED], None).await;
+    let mut response = get(&url, Trust::Host).await.unwrap().unwrap();
+    assert_eq!(response.chunk().await.unwrap().unwrap(), "content");
+    drop(response);
+    // The end has arrived, so the task that reads it needs one turn.
+    tokio::task::yield_now().await;
+    assert_eq!(text(&url, Trust::Host).await.unwrap(), "content");
+    assert_eq!(connections.load(Relaxed), 1);
+}
+
+#[tokio::test]
 async fn an_unread_body_does_not_reach_the_next_request() {
     let (url, connections) = serve(&[CONTENT, CONTENT], None).await;
     drop(get(&url, Trust::Host).await.unwrap());
@@ -144,16 +157,6 @@ async fn only_a_body_without_framing_may_end_with_its_connection() {
     assert_eq!(text(&url, Trust::Host).await.unwrap(), "content");
     let (url, _) = serve(&["HTTP/1.1 206 \r\ncontent-length: 8\r\n\r\ncontent"], None).await;
     text(&url, Trust::Host).await.expect_err("a byte is missing");
-}
-
-#[tokio::test]
-async fn a_server_that_redirects_is_asked_only_once() {
-    let (url, connections) =
-        serve(&["HTTP/1.1 302 \r\nlocation: /b\r\ncontent-length: 0\r\n\r\n"], None).await;
-    for _ in 0..2 {
-        assert!(get(&url, Trust::Host).await.unwrap().is_none());
-    }
-    assert_eq!(connections.load(Relaxed), 1);
 }
 
 #[tokio::test]
@@ -176,7 +179,7 @@ async fn only_buckets_trust_their_bundle() {
 
 #[test]
 fn a_request_has_its_host_once_and_no_password() {
-    let request = client::client().get("https://user:secret@[::1]:8443/a b?c#d").header(ACCEPT, "x");
+    let request = crate::client::client().get("https://user:secret@[::1]:8443/a b?c#d").header(ACCEPT, "x");
     let text = String::from_utf8(encode(&request.build().unwrap())).unwrap();
     assert!(text.starts_with("GET /a%20b?c HTTP/1.1\r\nhost: [::1]:8443\r\nuser-agent: velo/"), "{text}");
     assert!(text.ends_with("\r\nauthorization: Basic dXNlcjpzZWNyZXQ=\r\naccept: x\r\n\r\n"), "{text}");

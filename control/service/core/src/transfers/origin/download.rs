@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU64;
 use futures_util::TryStreamExt as _;
 use tokio::task::JoinSet;
 use velo_object::{BlobId, PIECE_BYTES, Pieces};
-use velo_origin_client::{Ranges, Remote, RemoteError, VersionCheck};
+use velo_origin_client::{Ranges, Receiver, Remote, RemoteError, VersionCheck};
 use velo_peers::drafts::PieceRanges;
 use velo_peers::readers::RANGE_BYTES;
 use velo_runtime::task::scoped;
@@ -104,7 +104,8 @@ async fn read_ranges(
             let arrivals = Arc::clone(&arrivals);
             let ranges = Arc::clone(&ranges);
             running.spawn(scoped(async move {
-                write_run(&draft, &arrivals, bytes, &|rest| ranges.receive(rest), &Arc::default).await
+                write_run(&draft, &arrivals, bytes, &|rest| Receiver::of_range(&ranges, rest), &Arc::default)
+                    .await
             }));
             missing.remove(run);
         }

@@ -8,7 +8,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use velo_core::drafts::{Draft, DraftError, write_run};
 use velo_object::PIECE_BYTES;
-use velo_origin_client::{Ranges, Remote};
+use velo_origin_client::{Ranges, Receiver, Remote};
 use velo_peers::drafts::{Capacity, RUN_PIECES};
 use velo_runtime::task::scoped;
 
@@ -76,7 +76,7 @@ impl Runs {
                 Some(remote) => remote
                     .read_for_mirror(Some(rest), Arc::clone(&download.read_bytes), Arc::default())
                     .into(),
-                None => ranges.receive(rest),
+                None => Receiver::of_range(&ranges, rest),
             };
             let started = Instant::now();
             write_run(&draft, &download.arrivals, bytes, &receive, &|| download.writes.begin()).await?;
