@@ -32,7 +32,9 @@ fn receivers_serve_each_other(fabric: &'static str) {
     println!("source egress ratio {ratio:.2}");
     assert!(ratio <= 1.5, "{egress} bytes left the first node for {bytes} bytes of content: {ratio:.2}");
     for node in &cluster.nodes[1..] {
-        assert_eq!(node.counter("pieces_refetched_total"), 0);
+        velo_tests::wait_until("only late reads were repeated", || {
+            node.counter("pieces_refetched_total") <= node.counter("swarm_end_game_total")
+        });
     }
     cluster.assert_carried_by(fabric);
 }

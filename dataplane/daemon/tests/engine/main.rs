@@ -10,7 +10,7 @@ mod packets;
 use std::time::Duration;
 
 use faulty_peer::{Fault, FaultyPeer};
-use network::{Network, Node, content, node_id};
+use network::{Network, Node, content, eventually, node_id};
 use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::{ErrorCode, JobState};
@@ -248,7 +248,10 @@ fn a_source_dies_and_another_finishes() {
     drop(dying);
     c.complete(job);
     assert_eq!(c.read(&blob), bytes);
-    assert_eq!(c.counter("pieces_refetched_total"), 0);
+    // The end game asks the other source for a piece that is late.
+    eventually("only late reads were repeated", || {
+        c.counter("pieces_refetched_total") <= c.counter("swarm_end_game_total")
+    });
 }
 
 #[test]
