@@ -12,7 +12,8 @@ const PAGE: usize = HUGE_PAGE_BYTES as usize;
 /// `MADV_COLLAPSE`, which `libc` does not have for all systems.
 const COLLAPSE: libc::c_int = 25;
 
-/// Owns the address range. Only the kernel accesses it here, so a file that is cut short raises no signal.
+/// Owns the address range. Its methods leave each access to the kernel, so a file that is cut short raises no signal. An
+/// access through [`Self::address_of`] does, and is therefore only for files of the memory tier.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     start: *mut core::ffi::c_void,

@@ -168,7 +168,9 @@ impl Drafts {
                 && Some(earlier.size_bytes()) == spec.size_bytes
         });
         earlier.iter().for_each(|earlier| earlier.mark_in_use());
-        let earlier = earlier.filter(|earlier| earlier.writable_file().is_ok());
+        // A file that was cut has lost pieces that the have-map still lists.
+        let is_whole = |file: &File| file.metadata().is_ok_and(|now| Some(now.len()) == spec.size_bytes);
+        let earlier = earlier.filter(|earlier| earlier.writable_file().is_ok_and(is_whole));
         let staging = match (earlier, &sink) {
             (Some(earlier), None) => {
                 self.transfers.resume(earlier, false).inspect(|resumed| resumed.mark_in_use())?

@@ -67,6 +67,21 @@ fn a_draft_in_the_store_resumes_after_a_restart() {
 }
 
 #[test]
+fn a_draft_whose_file_was_cut_starts_again() {
+    let dir = tempdir();
+    let content = noise(SIZE as usize, 3);
+    let store = open(&dir);
+    let draft = open_draft(&store, Some(SIZE));
+    write(&draft, &content, &[0, 3]);
+    draft.file().expect("open").set_len(0).expect("cut");
+    drop(draft);
+    let draft = open_draft(&store, Some(SIZE));
+    assert!(draft.staging().have().is_empty());
+    write(&draft, &content, &[0, 1, 2, 3]);
+    assert!(read(&store, &draft.commit(SIZE).expect("complete").blob) == content);
+}
+
+#[test]
 fn a_sink_resumes_without_the_pieces_that_were_changed_meanwhile() {
     let dir = tempdir();
     let content = noise(SIZE as usize, 4);
