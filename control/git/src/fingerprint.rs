@@ -7,8 +7,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Paths that are watched if they exist. The root shows the creation of the others.
-const PATHS: [&str; 8] =
-    ["HEAD", "config", "packed-refs", "reftable", "objects/pack", "velo/config", "velo/hooks", "velo"];
+///
+/// The folder `velo` is not among them: a scan writes its [`crate::Stamp`] there, and would so cause the next scan.
+const PATHS: [&str; 10] = [
+    "HEAD",
+    "config",
+    "packed-refs",
+    "reftable",
+    "objects/pack",
+    "velo/absolute",
+    "velo/config",
+    "velo/hooks",
+    "velo/location",
+    "velo/nodes",
+];
 /// Number of loose refs that are watched individually, for tools that overwrite them in place.
 const MAX_REF_FILES: usize = 16;
 /// Upper bound of the kernel's timestamp granularity.
@@ -86,5 +98,18 @@ mod tests {
             assert!(!fingerprint.is_current(), "{file}");
         }
         assert!(Fingerprint::capture(dir.path()).is_none());
+    }
+
+    #[test]
+    fn a_new_stamp_is_no_change_but_lost_hooks_are() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let hooks = dir.path().join("velo/hooks");
+        fs::create_dir_all(&hooks).expect("created");
+        let fingerprint = Fingerprint::capture(dir.path()).expect("no lock");
+        let position = crate::Position { sequence: 1, id: velo_object::BlobId::of(b"update") };
+        crate::Stamp::write(dir.path(), &"a".parse().expect("a name"), position).expect("written");
+        assert!(fingerprint.is_current());
+        fs::remove_dir(hooks).expect("removed");
+        assert!(!fingerprint.is_current());
     }
 }
