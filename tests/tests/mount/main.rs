@@ -7,6 +7,7 @@ mod environments;
 mod failures;
 mod limits;
 mod small_files;
+mod uncached;
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
