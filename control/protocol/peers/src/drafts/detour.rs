@@ -53,7 +53,7 @@ impl Detour {
         Self { fewest_participants: Some(1), ..Self::default() }
     }
 
-    /// Ends the measurement, because nothing is awaited. Failed trials still delay the next.
+    /// Ends the measurement and its trial. Failed trials still delay the next.
     pub fn pause(&mut self) {
         self.since = None;
         self.trial = None;

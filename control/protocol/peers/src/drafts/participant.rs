@@ -74,6 +74,7 @@ pub struct Participant<S = Signed> {
     from_peers: u64,
     waiting_since: Option<Instant>,
     detour: Detour,
+    is_short_of_processors: bool,
     round_trip: Duration,
     /// The segments that are not applied yet, by their position.
     segments: BTreeMap<u64, Segment<S>>,
@@ -98,6 +99,7 @@ impl<S> Default for Participant<S> {
             from_peers: 0,
             waiting_since: None,
             detour: Detour::default(),
+            is_short_of_processors: false,
             round_trip: Duration::ZERO,
             segments: BTreeMap::new(),
             gets_segments: false,
@@ -132,6 +134,11 @@ impl<S: Clone> Participant<S> {
         self.piece_time = Some(self.piece_time.map_or(piece_time, |earlier| (earlier * 3 + piece_time) / 4));
     }
 
+    /// States whether this host's processors limit the exchange. The server is then not tried, although it may be faster.
+    pub fn set_short_of_processors(&mut self, is_short: bool) {
+        self.is_short_of_processors = is_short;
+    }
+
     /// Returns the wanted pieces that peers should have delivered by now, or that the server delivers much faster.
     /// `from_peers` counts those that they have.
     pub fn lost(
@@ -147,6 +154,9 @@ impl<S: Clone> Participant<S> {
             self.awaited.intersection(wanted).flatten().filter(|index| have.contains(*index)).collect();
         arrived.into_iter().for_each(|index| self.awaited.remove(index..index + 1));
         let missing: PieceRanges = self.awaited.intersection(wanted).collect();
+        if self.is_short_of_processors {
+            self.detour.pause();
+        }
         let mut lost = self.detour.update(now, &missing, have.count(), self.participants);
         if !has_progress && !missing.is_empty() {
             let waited = now.duration_since(*self.waiting_since.insert(since.unwrap_or(now)));

@@ -256,3 +256,21 @@ fn a_participant_with_long_round_trips_gives_up_on_its_peers_gradually() {
     });
     assert_eq!(counts, [0, 0, 1, 4, PIECES as usize]);
 }
+
+#[test]
+fn a_participant_that_is_short_of_processors_stays_with_slow_peers() {
+    let tries_server = |is_short| {
+        let start = Instant::now();
+        let all: PieceRanges = std::iter::once(0..1000).collect();
+        let mut participant = Participant::default();
+        participant.publish(Note::Values(all.iter().cloned().collect(), ()));
+        participant.set_short_of_processors(is_short);
+        let mut have = PieceSet::new(1000);
+        (0..100).any(|second| {
+            have.insert(second);
+            let now = start + Duration::from_secs(second);
+            !participant.lost(now, &all, (&have, second + 1), Source::Found).is_empty()
+        })
+    };
+    assert_eq!([false, true].map(tries_server), [true, false]);
+}

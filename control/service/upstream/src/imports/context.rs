@@ -14,6 +14,7 @@ use super::delegate::Delegator;
 use super::hosts::Hosts;
 use super::list::Sources;
 use super::mapping::{Mapped, Mappings};
+use super::shortage::Shortage;
 use super::slow_holders::SlowHolders;
 use super::witnesses::{Reach, Witnesses};
 
@@ -31,6 +32,7 @@ pub(super) struct Context {
     pub(super) cross_checker: Arc<CrossChecker>,
     pub(super) delegator: Delegator,
     pub(super) slow_holders: Arc<SlowHolders>,
+    pub(super) shortage: Arc<Shortage>,
     pub(super) draft_permits: Semaphore,
 }
 

@@ -5,7 +5,7 @@
 //!    requests for one file.
 //! 2. `strategy.rs` looks for a signed record of the blob that this version contained (`mapping.rs`, `witnesses.rs`).
 //!    If a member has that blob, it is fetched like any other (`pull.rs`). The server helps out if that is slow
-//!    (`slow_holders.rs`).
+//!    (`slow_holders.rs`), unless this host's processors are the limit (`shortage.rs`).
 //! 3. Otherwise the nodes of a zone that want the file download it: together in ranges (`joint/`), or one of them with
 //!    a single request (`single.rs`, and `batch.rs` for small files). `hosts.rs` carries their coordination. The bytes
 //!    go to a draft ([`velo_core::drafts`]).
@@ -42,6 +42,7 @@ mod planned;
 mod pull;
 mod reader;
 mod served;
+mod shortage;
 mod single;
 mod slow_holders;
 mod snapshot;
@@ -108,6 +109,7 @@ use self::list::Sources;
 use self::mapping::Mappings;
 use self::pull::Puller;
 use self::reader::ReadRequest;
+use self::shortage::Shortage;
 use self::slow_holders::SlowHolders;
 use self::wants::ALL_PIECES;
 use self::witnesses::Witnesses;
@@ -307,6 +309,7 @@ impl Imports {
         let hosts = Hosts::new(cluster.clone());
         let egress = Egress::new(cluster.clone(), sources.clone(), hub_client.records.clone());
         let witnesses = Witnesses::new(hosts.clone(), mappings.clone());
+        let shortage = Arc::new(Shortage::new(velod.clone()));
         let context = Arc::new(Context {
             velod: velod.clone(),
             metrics: cluster.peers().metrics,
@@ -320,7 +323,13 @@ impl Imports {
                 mappings.clone(),
             ),
             delegator: Delegator::new(cluster.clone(), mappings.clone(), egress.clone()),
-            slow_holders: SlowHolders::new(velod.clone(), cluster.peers().metrics, sources.clone()),
+            slow_holders: SlowHolders::new(
+                velod.clone(),
+                cluster.peers().metrics,
+                sources.clone(),
+                shortage.clone(),
+            ),
+            shortage,
             draft_permits: Semaphore::new(MAX_DRAFTS),
             hosts,
             cluster,

@@ -22,6 +22,7 @@ use velo_socket::AwaitedBlob;
 
 use super::download::Access;
 use super::list::Sources;
+use super::shortage::Shortage;
 use super::{ImportError, version};
 
 /// The time between two looks at the transfers. It also skips their slow start.
@@ -51,13 +52,19 @@ pub(crate) struct SlowHolders {
     velod: Velod,
     metrics: Arc<Metrics>,
     sources: Arc<Sources>,
+    shortage: Arc<Shortage>,
     files: Mutex<Files>,
     added: Notify,
 }
 
 impl SlowHolders {
-    pub(super) fn new(velod: Velod, metrics: Arc<Metrics>, sources: Arc<Sources>) -> Arc<Self> {
-        Arc::new(Self { velod, metrics, sources, files: Mutex::default(), added: Notify::new() })
+    pub(super) fn new(
+        velod: Velod,
+        metrics: Arc<Metrics>,
+        sources: Arc<Sources>,
+        shortage: Arc<Shortage>,
+    ) -> Arc<Self> {
+        Arc::new(Self { velod, metrics, sources, shortage, files: Mutex::default(), added: Notify::new() })
     }
 
     /// Makes a server a source of a blob. Registries are left alone, because they limit the number of requests.
@@ -95,10 +102,11 @@ impl SlowHolders {
     async fn run_trial(&self, detour: &mut Detour) -> bool {
         let (present, mut blobs) = self.velod.awaited().await.unwrap_or_default();
         let files = self.keep_known(&mut blobs);
-        let Some(pullers) = blobs.iter().map(|blob| blob.pullers).max() else {
+        if blobs.is_empty() || self.shortage.is_present().await {
             detour.pause();
             return false;
-        };
+        }
+        let pullers = blobs.iter().map(|blob| blob.pullers).max().unwrap_or(0);
         let mut awaited = PieceRanges::new();
         for (file, blob) in files.iter().zip(&blobs) {
             awaited.extend(blob.pieces.iter().map(|range| file.first + range.start..file.first + range.end));

@@ -219,6 +219,8 @@ impl Joint {
             } else {
                 Source::Found
             };
+            let is_short = source != Source::None && self.context.shortage.is_present().await;
+            self.notes.participant.set_short_of_processors(is_short);
             let have = if have.is_full() { have } else { &self.draft.have() };
             report.lost = self.notes.participant.lost(
                 Instant::now().into_std(),
