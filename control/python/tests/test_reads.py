@@ -1,5 +1,6 @@
 """Reads by a plan, in situations that the table of reads does not have."""
 
+import concurrent.futures
 import contextlib
 import filecmp
 import http.client
@@ -7,6 +8,7 @@ import json
 import os
 import shutil
 import subprocess
+import tempfile
 import threading
 from pathlib import Path
 from typing import Any, Dict, Iterator, Tuple
@@ -166,7 +168,7 @@ def test_a_large_file_must_match_in_any_order(
 
 
 @pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
-def test_a_load_does_not_wait_for_the_disk(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_only_a_load_that_keeps_its_mapping_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     tensors = write_shard(tmp_path / "model/model.safetensors", 8, MIB)
     running = Running(tmp_path / "node")
     with Upstream(tmp_path / "model") as upstream, cluster_of([running]):
@@ -178,16 +180,34 @@ def test_a_load_does_not_wait_for_the_disk(monkeypatch: pytest.MonkeyPatch, tmp_
 
         # No flush of a file ends while strace runs.
         stall = ["strace", "-f", "-o", os.devnull, "-e", "trace=fsync", "-e", "inject=fsync:delay_enter=600s", "-p", str(velod)]
-        with subprocess.Popen(stall, stderr=subprocess.PIPE) as strace:
+        with subprocess.Popen(stall, stderr=subprocess.PIPE) as strace, concurrent.futures.ThreadPoolExecutor() as pool:
             try:
                 assert strace.stderr and b"attached" in strace.stderr.readline()
-                numpy.testing.assert_equal(velo.load_file("hf://org/model", node=running.node), tensors)
+                buffers = {name: numpy.empty_like(tensor) for name, tensor in tensors.items()}
+                velo.load_into("hf://org/model", buffers, node=running.node)
+                numpy.testing.assert_equal(buffers, tensors)
                 assert committed() == 0
+                mapping = pool.submit(velo.load_file, "hf://org/model", node=running.node)
+                assert not concurrent.futures.wait([mapping], timeout=1).done
             finally:
                 strace.kill()
-        wait_until("the file is stored", committed)
-        numpy.testing.assert_equal(velo.load_file("hf://org/model", node=running.node), tensors)
+            numpy.testing.assert_equal(mapping.result(), tensors)
+        assert committed() == 1
         assert upstream.sent_bytes < 12 * MIB
+
+
+def test_zeros_that_a_load_maps_have_their_pages(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    (tmp_path / "model").mkdir()
+    save_file({"zeros": numpy.zeros(16 * MIB, "uint8")}, tmp_path / "model/model.safetensors")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
+        running = Running(tmp_path / "node", f'[store]\nmemory = "256MiB"\nmemory_dir = "{memory}"\n')
+        with Upstream(tmp_path / "model") as upstream, cluster_of([running]):
+            monkeypatch.setenv("HF_ENDPOINT", upstream.url)
+            tensors = velo.load_file("hf://org/model", node=running.node)
+
+            # The first read of a hole would need a page, and a full tmpfs would answer with SIGBUS.
+            assert max(file.stat().st_blocks for file in Path(memory).rglob("*")) * 512 >= 16 * MIB
+            assert not tensors["zeros"].any()
 
 
 def test_a_load_waits_for_its_node_but_not_for_ever(tmp_path: Path) -> None:

@@ -48,11 +48,21 @@ def takes_plans(node: Node) -> bool:
 
 
 class Reader:
-    """Reads the files of a plan one after the other. They belong to a tree or an import, or are blobs."""
+    """Reads the files of a plan one after the other. They belong to a tree or an import, or are blobs.
+
+    ``copies`` states that the caller has finished with the mapping of a file when it calls :meth:`finish`.
+    """
 
     def __init__(
-        self, source: Source, tree: Optional[Tree] = None, listing: Optional[Import] = None, is_shared: bool = False
+        self,
+        source: Source,
+        tree: Optional[Tree] = None,
+        listing: Optional[Import] = None,
+        is_shared: bool = False,
+        copies: bool = False,
     ) -> None:
+        self._copies = copies
+        self._has_unflushed = False
         self._is_shared = is_shared
         self._source = source
         self._tree = tree
@@ -185,11 +195,14 @@ class Reader:
                 files.append({**identity, "size_bytes": file.size, "whole": file.whole, "ranges": ranges})
         if seen:
             files[0]["seen"] = seen
+        if seen and self._copies and self._has_unflushed:
+            files[0]["copied"] = True
         return {"import": self._listing and self._listing.number, "position_bytes": self._position, "files": files}
 
     def _send(self, request: Dict[str, Any]) -> Dict[str, Any]:
         self._has_session = self._has_session or bool(request["files"])
         view: Dict[str, Any] = self._source.node.ask("PUT", self._route, request) if self._has_session else {}
+        self._has_unflushed |= bool(view.get("unflushed"))
         is_local = view.get("local") or not request["files"]
         self._next_update = float("inf") if is_local else time.monotonic() + _UPDATE_INTERVAL_S
         return view

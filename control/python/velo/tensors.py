@@ -269,7 +269,7 @@ def _open_stream(
         return tensor if select is not None and select(tensor.name) else None
 
     def stream() -> Iterator[Tuple[str, Any]]:
-        with Reader(source, weights.tree, listing, is_shared=for_engine) as reader:
+        with Reader(source, weights.tree, listing, is_shared=for_engine, copies=for_engine or narrow is not None) as reader:
             parts = None if select is None else narrow or selected
             yield from _unique(what, incoming_tensors(reader, weights.files, make, parts, by_name=for_engine))
 

@@ -53,4 +53,4 @@ pub use link::link_open_file;
 pub use peer_groups::{peer_groups, peer_process};
 pub use pieces::{PieceWriter, punch_zeros};
 pub use version::{MAX_CHAIN_LENGTH, Version};
-pub use writeback::begin_writeback;
+pub use writeback::{WritebackErrors, begin_writeback};

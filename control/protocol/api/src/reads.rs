@@ -42,6 +42,10 @@ pub struct PlannedRead {
     pub ranges: Vec<(u64, u64)>,
     /// Up to 1024 of the `values` of earlier responses. The request fails if the verified file has others.
     pub seen: Vec<(u64, String)>,
+    /// Whether the reader has copied the `seen` pieces, so that their confirmation need not wait for the disk. Nodes of
+    /// 0.17.0 refuse this key, so send it only after a response with `unflushed`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub copied: bool,
 }
 
 /// The state of the first file of a plan.
@@ -58,6 +62,8 @@ pub struct ReadView {
     pub ready: Vec<(u64, u64)>,
     /// The index and the hash of each ready piece of a running download.
     pub values: Vec<(u64, String)>,
+    /// Whether a running download is on a disk. Its confirmation then waits for the flush, unless the plan has `copied`.
+    pub unflushed: bool,
     /// The progress of a running download.
     pub downloaded_bytes: u64,
     /// Whether a running download is larger than the store, so that it never becomes a blob.

@@ -325,6 +325,7 @@ impl RemoteRead for UrlRead {
                 ranges: ranges.iter().map(|range| (range.start, range.end)).collect(),
                 whole: is_whole,
                 seen: unconfirmed.clone(),
+                copied: false,
             }];
             self.send(
                 listed,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use velo_files::{PieceWriter, begin_writeback, punch_zeros};
+use velo_files::{PieceWriter, WritebackErrors, begin_writeback, punch_zeros};
 use velo_object::{
     BlobId, ChainingValue, NodeId, OutboardBuilder, PIECE_BYTES, PieceSet, SizedBlob, chaining_value,
 };
@@ -70,7 +70,9 @@ pub struct Draft {
     /// Only for a file of the store that is in memory. The owner of a caller's file could cut it short under a mapping.
     pub(super) places: Option<Places>,
     pub(super) device: Arc<Device>,
-    /// See [`Self::file`].
+    /// Only for a file of the store that is on a disk.
+    writeback_errors: Option<WritebackErrors>,
+    /// See [`Self::expect_reader`].
     has_reader: AtomicBool,
     /// See [`Self::is_verified`].
     is_verified: AtomicBool,
@@ -136,10 +138,12 @@ impl Draft {
         let is_sink = opened.is_sink;
         let is_clean = opened.is_clean;
         let has_ended = RwLock::new(false);
+        let places = size_bytes.filter(|_| !is_sink).and_then(|size_bytes| Places::of(&file, size_bytes));
         Ok(Arc::new(Self {
             link: link.into(),
             has_ended,
-            places: size_bytes.filter(|_| !is_sink).and_then(|size_bytes| Places::of(&file, size_bytes)),
+            writeback_errors: (!is_sink && places.is_none()).then(|| WritebackErrors::of(&file)).flatten(),
+            places,
             device: Device::of(&file),
             has_reader: AtomicBool::new(false),
             is_verified: AtomicBool::new(false),
@@ -168,10 +172,23 @@ impl Draft {
         state.values.get(&index).copied().filter(|_| state.have.contains(index))
     }
 
-    /// Whether it is complete and has matched the server's digest. Readers then need not wait for its commit, which
-    /// waits for the disk.
+    /// Whether it is complete and has matched the server's digest.
     pub fn is_verified(&self) -> bool {
         self.is_verified.load(Ordering::Acquire)
+    }
+
+    /// Whether the file is in memory, so that its commit flushes nothing.
+    pub fn is_in_memory(&self) -> bool {
+        self.places.is_some()
+    }
+
+    /// Whether a reader may end before the commit.
+    ///
+    /// A disk can lose a write until the flush, and a mapping would later show zeros. So only a reader that has copied
+    /// its bytes need not wait, and only if the disk has lost nothing up to now.
+    pub fn releases_reader(&self, has_copied: bool) -> bool {
+        let is_intact = || self.writeback_errors.as_ref().is_some_and(|errors| !errors.has_any());
+        self.is_verified() && (self.is_in_memory() || has_copied && is_intact())
     }
 
     /// See [`Self::is_verified`].
@@ -179,11 +196,16 @@ impl Draft {
         self.is_verified.store(true, Ordering::Release);
     }
 
-    /// Returns the file that has the pieces, for a reader. Writes then no longer start their writeback, which blocks
-    /// while the disk is busy.
-    pub fn file(&self) -> &File {
+    /// Notes that a process will map the file. Zeros in memory then keep their pages, and writes no longer start their
+    /// writeback, which blocks while the disk is busy.
+    pub(super) fn expect_reader(&self) {
         self.has_reader.store(true, Ordering::Relaxed);
         self.writer.note_reader();
+    }
+
+    /// Returns the file that has the pieces, for a reader.
+    pub fn file(&self) -> &File {
+        self.expect_reader();
         &self.file
     }
 
@@ -256,7 +278,10 @@ impl Draft {
         self.set_value(index, value)?;
         let has_ended = self.has_ended.read();
         if !*has_ended && !self.has(index) {
-            punch_zeros(&self.file, bytes, index * PIECE_BYTES).map_err(file_error)?;
+            // A mapping needs a page for zeros too, and its reader would be killed if the tmpfs had none left.
+            if !self.has_reader.load(Ordering::Relaxed) {
+                punch_zeros(&self.file, bytes, index * PIECE_BYTES).map_err(file_error)?;
+            }
             self.record_written(index, value);
         }
         self.places.iter().for_each(|places| places.forget(index));

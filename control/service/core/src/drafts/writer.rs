@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ type Buffer = Arc<Mutex<Piece>>;
 #[derive(Default)]
 pub struct Arrivals {
     draft: Mutex<Option<Arc<Draft>>>,
+    /// It is changed and read with `draft` locked.
+    expects_reader: AtomicBool,
     incomplete: Mutex<HashMap<u64, Buffer>>,
     spares: Spares,
     changed: watch::Sender<()>,
@@ -40,8 +43,20 @@ impl Arrivals {
 
     /// Offers a draft to readers, or withdraws it so that it can close.
     pub fn set_draft(&self, draft: Option<Arc<Draft>>) {
-        *self.draft.lock() = draft;
+        let mut current = self.draft.lock();
+        if self.expects_reader.load(Ordering::Relaxed) {
+            draft.iter().for_each(|draft| draft.expect_reader());
+        }
+        *current = draft;
+        drop(current);
         self.notify();
+    }
+
+    /// Notes that a process will map the draft, which may not be open yet.
+    pub fn expect_reader(&self) {
+        let current = self.draft.lock();
+        self.expects_reader.store(true, Ordering::Relaxed);
+        current.iter().for_each(|draft| draft.expect_reader());
     }
 
     /// Wakes the readers, because the draft has new pieces.

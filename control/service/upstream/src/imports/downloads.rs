@@ -161,7 +161,7 @@ impl Downloads {
                 if download.writes.is_stalled() && download.arrivals.draft().is_none() {
                     return false;
                 }
-                // Its readers do not wait for the commit.
+                // Its readers may have left before the commit.
                 if download.arrivals.draft().is_some_and(|draft| draft.is_verified()) {
                     return false;
                 }

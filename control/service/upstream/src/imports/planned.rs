@@ -72,6 +72,7 @@ impl PlannedDownload {
             let want =
                 |pieces: &Range<u64>| self.downloads.want(self.access.clone(), pieces.clone(), Caller::Plan);
             self.wants = pieces.iter().map(want).collect();
+            self.wants.iter().for_each(|want| want.download.arrivals.expect_reader());
             self.pieces = pieces;
         }
     }
@@ -92,13 +93,13 @@ impl PlannedDownload {
         (!draft.is_sink()).then(|| (download.draft_key(&self.downloads.context.mappings), draft))
     }
 
-    /// Waits until the download has ended, or the draft is verified or has these pieces.
-    pub(crate) async fn wait(&self, pieces: Option<Range<u64>>, timeout: Duration) {
+    /// Waits until the download has ended, or the draft has these pieces or [releases](Draft::releases_reader) the reader.
+    pub(crate) async fn wait(&self, pieces: Option<Range<u64>>, has_copied: bool, timeout: Duration) {
         let Some(want) = self.wants.first() else { return };
         let mut arrivals = want.download.arrivals.subscribe();
         let mut result = want.download.result.subscribe();
         let has_pieces = |(_, draft): (BlobId, Arc<Draft>)| {
-            draft.is_verified()
+            draft.releases_reader(has_copied)
                 || pieces.clone().is_some_and(|mut pieces| pieces.all(|index| draft.has(index)))
         };
         let arrived = arrivals.wait_for(|()| self.draft().is_some_and(has_pieces)).map(drop);
@@ -139,9 +140,9 @@ impl PlannedDownload {
         self.served.confirm(&self.downloads.context.velod, blob, &self.access.file.url).await
     }
 
-    /// Returns whether the draft is verified, and checks that the recorded pieces belong to it.
-    pub(crate) fn confirm_draft(&self) -> Result<bool, ImportError> {
-        let Some((_, draft)) = self.draft().filter(|(_, draft)| draft.is_verified()) else {
+    /// Returns whether the draft releases the reader, and checks that the recorded pieces belong to it.
+    pub(crate) fn confirm_draft(&self, has_copied: bool) -> Result<bool, ImportError> {
+        let Some((_, draft)) = self.draft().filter(|(_, draft)| draft.releases_reader(has_copied)) else {
             return Ok(false);
         };
         self.served.confirm_draft(&draft, &self.access.file.url).map(|()| true)

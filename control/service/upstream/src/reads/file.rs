@@ -131,10 +131,10 @@ impl FileRead {
                 true => Some(pieces_of(&share.ranges[0])),
                 false => self.undigested.map(|next| next..next + 1),
             };
-            download.wait(awaited, WAIT).await;
+            download.wait(awaited, planned.has_copied, WAIT).await;
             // The next request starts the job for a blob that another member has.
             download.poll()?;
-            if !planned.seen.is_empty() && download.confirm_draft()? {
+            if !planned.seen.is_empty() && download.confirm_draft(planned.has_copied)? {
                 return Ok(ReadView { verified: true, ..ReadView::default() });
             }
             let mut view = draft_view(download, share)?;
@@ -225,6 +225,7 @@ fn draft_view(download: &PlannedDownload, share: &Share) -> Result<ReadView, Imp
     Ok(ReadView {
         key: Some(key.to_string()),
         inode: inode(draft.file()),
+        unflushed: !draft.is_in_memory(),
         ready: as_bytes(&pieces),
         values: values
             .into_iter()

@@ -19,6 +19,7 @@ pub(super) struct Planned {
     /// There is at least one, and none is empty.
     pub(super) ranges: Vec<Range<u64>>,
     pub(super) seen: Vec<(u64, ChainingValue)>,
+    pub(super) has_copied: bool,
 }
 
 /// Returns the pieces of a byte range.
@@ -41,7 +42,7 @@ pub(super) fn parse(files: Vec<PlannedRead>) -> Result<Vec<Planned>, ApiError> {
 }
 
 fn parse_file(file: PlannedRead) -> Result<Planned, ApiError> {
-    let PlannedRead { id, listed, size_bytes, whole, ranges, seen } = file;
+    let PlannedRead { id, listed, size_bytes, whole, ranges, seen, copied } = file;
     let key = match listed {
         Some(_) => BlobId::from_hex(&id).map_err(ApiError::invalid)?,
         None => id.parse::<ObjectId>().map_err(ApiError::invalid)?.blob,
@@ -54,5 +55,5 @@ fn parse_file(file: PlannedRead) -> Result<Planned, ApiError> {
         |(index, hex): (u64, String)| BlobId::from_hex(&hex).map(|value| (index, *value.as_bytes()));
     let seen = seen.into_iter().map(parse_value).collect::<Result<_, _>>().map_err(ApiError::invalid)?;
     let ranges = ranges.into_iter().map(|(start, end)| start..end).collect();
-    Ok(Planned { key, listed, size_bytes, is_whole: whole, ranges, seen })
+    Ok(Planned { key, listed, size_bytes, is_whole: whole, ranges, seen, has_copied: copied })
 }

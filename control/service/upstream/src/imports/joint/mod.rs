@@ -359,7 +359,10 @@ impl Joint {
     async fn commit(&self) -> Result<BlobId, ImportError> {
         self.draft.set_verified();
         self.download.arrivals.notify();
-        Ok(self.draft.commit(self.pieces.size_bytes()).await?.blob)
+        // No reader may be left to get the error.
+        let url = redact_url(&self.download.access.file.url);
+        let committed = self.draft.commit(self.pieces.size_bytes()).await;
+        Ok(committed.inspect_err(|error| tracing::warn!(url, %error, "cannot store a download"))?.blob)
     }
 
     fn report_due(&self) -> Instant {
