@@ -6,10 +6,12 @@
 
 mod builds;
 mod ceiling;
+mod certificates;
 mod chart;
 mod compare;
 mod containers;
 mod coordination;
+mod cost;
 mod engine;
 mod env;
 mod fabrics;
@@ -52,6 +54,8 @@ enum Area {
     Transfer,
     /// Processor and lock time of each stage of a transfer, and the computed rate and cores of a large host.
     Ceiling,
+    /// Processor seconds for each GB on each side of the main paths, compared with their floor.
+    Cost,
     /// The engine and sessions at 100 Gbit/s with 32 neighbours, and a board with 500 nodes, without the payload.
     Coordination,
     /// A large file between memory tiers, compared with an earlier release and with Mooncake.
@@ -112,6 +116,7 @@ impl Area {
         match self {
             Self::Transfer => ("transfer", false, transfer::measure),
             Self::Ceiling => ("ceiling", false, ceiling::measure),
+            Self::Cost => ("cost", false, cost::measure),
             Self::Coordination => ("coordination", true, coordination::measure),
             Self::Memory => ("memory", false, memory::measure),
             Self::Scale => ("scale", false, scale::measure),
@@ -238,15 +243,14 @@ fn main() -> anyhow::Result<()> {
         let executables = [&*velo_tests::velo_executable(), other];
         return compare::compare(executables, &arguments.selection(area), arguments.rounds, arguments.json);
     }
-    let mut report = Report::new(arguments.json, arguments.only.clone(), arguments.quick);
+    // Published figures come from the profile `release`.
+    let is_published = !(arguments.quick || arguments.only.is_some() || arguments.rows_only || is_tuning());
+    let mut report = Report::new(arguments.json, arguments.only.clone(), is_published);
     measure(&mut report, arguments.quick)?;
     if arguments.rows_only {
         return Ok(());
     }
-    // Published figures come from the profile `release`.
-    if !is_tuning() {
-        report.write(area)?;
-    }
+    report.write(area)?;
     if !report.all_ok() {
         std::process::exit(1);
     }

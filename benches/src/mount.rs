@@ -21,7 +21,7 @@ use velo_tests::eviction::Evict as _;
 use velo_tests::{Cluster, Node, Settings, wait_until};
 
 use crate::report::{Report, Thresholds};
-use crate::timing::median;
+use crate::timing::{median, processor_seconds};
 use crate::tools;
 use crate::warm_memory::with_warm_memory;
 
@@ -41,8 +41,8 @@ with open(sys.argv[1], 'rb') as file:
 /// A mount that is unmounted on drop.
 pub struct MountGuard {
     dir: PathBuf,
-    /// `/proc` entry of the serving process, which protects the content from eviction until it exits.
-    process: Option<PathBuf>,
+    /// The serving process, which protects the content from eviction until it exits.
+    process: Option<i32>,
 }
 
 impl MountGuard {
@@ -56,8 +56,13 @@ impl MountGuard {
         let mut arguments = vec!["mount", "--background"];
         arguments.extend_from_slice(options);
         arguments.extend([source, dir.to_str().context("a path in UTF-8")?]);
-        let process = PathBuf::from(format!("/proc/{}", node.json(&arguments)["pid"]));
+        let process = node.json(&arguments)["pid"].as_i64().context("a process")?.try_into()?;
         Ok(Self { dir: dir.to_owned(), process: Some(process) })
+    }
+
+    /// Returns the processor seconds of the serving process.
+    pub fn processor_seconds(&self) -> f64 {
+        processor_seconds(self.process.as_slice())
     }
 }
 
@@ -66,7 +71,7 @@ impl Drop for MountGuard {
         let _ = Command::new("umount").arg("--lazy").arg(&self.dir).status();
         wait_until("it is unmounted", || {
             !fs::read_to_string("/proc/mounts").is_ok_and(|all| all.contains(&*self.dir.to_string_lossy()))
-                && !self.process.as_ref().is_some_and(|process| process.exists())
+                && !self.process.is_some_and(|process| Path::new(&format!("/proc/{process}")).exists())
         });
     }
 }

@@ -53,13 +53,13 @@ pub struct Report {
     rows: Vec<Row>,
     json: bool,
     only: Option<String>,
-    quick: bool,
+    is_published: bool,
     notes: Vec<String>,
 }
 
 impl Report {
     /// Creates an empty report, and prints the table header unless `json` is set.
-    pub fn new(json: bool, only: Option<String>, quick: bool) -> Self {
+    pub fn new(json: bool, only: Option<String>, is_published: bool) -> Self {
         if !json {
             println!("{}\n", machine::describe());
             println!(
@@ -67,12 +67,17 @@ impl Report {
                 "name", "value", "unit", "ratio", "bar", "goal"
             );
         }
-        Self { rows: Vec::new(), json, only, quick, notes: Vec::new() }
+        Self { rows: Vec::new(), json, only, is_published, notes: Vec::new() }
     }
 
     /// Returns whether `--only` selects this name.
     pub fn is_selected(&self, name: &str) -> bool {
         self.only.as_ref().is_none_or(|only| name.contains(only.as_str()))
+    }
+
+    /// Returns whether this run replaces the files in `benches/results`.
+    pub fn is_published(&self) -> bool {
+        self.is_published
     }
 
     /// Adds a note to the table, for example about a missing tool.
@@ -142,7 +147,7 @@ impl Report {
 
     /// Replaces `benches/results/AREA.md`. Only a full run does so.
     pub fn write(&self, area: &str) -> anyhow::Result<()> {
-        if self.rows.is_empty() || self.quick || self.only.is_some() {
+        if self.rows.is_empty() || !self.is_published {
             return Ok(());
         }
         let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("results");
@@ -221,7 +226,7 @@ mod tests {
 
     #[test]
     fn only_a_row_with_a_limit_has_a_verdict() {
-        let mut report = Report::new(true, None, true);
+        let mut report = Report::new(true, None, false);
         for thresholds in [Thresholds::NONE, Thresholds::new(0.3, 1.0), Thresholds::new(0.9, 1.0)] {
             report.ratio("slow", (1.0, "s"), "cp".into(), 0.36, thresholds);
         }

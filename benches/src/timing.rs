@@ -1,7 +1,11 @@
 //! Measures wall time and CPU time, including that of other processes.
 
 use std::fs;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
 
 /// Wall time and CPU time of one run.
 #[derive(Debug, Clone, Copy, Default)]
@@ -34,10 +38,36 @@ fn stat_fields(pid: &str) -> Vec<u64> {
     rest.split_whitespace().map(|field| field.parse().unwrap_or(0)).collect()
 }
 
+/// Returns 0 for a process that has ended. The ticks of `/proc` would be too coarse for an idle node.
 fn process_cpu_seconds(pid: i32) -> f64 {
-    let fields = stat_fields(&pid.to_string());
-    let ticks = |at: usize| fields.get(at).copied().unwrap_or(0);
-    (ticks(11) + ticks(12)) as f64 / rustix::param::clock_ticks_per_second() as f64
+    clock_getcpuclockid(Pid::from_raw(pid)).map_or(0.0, seconds_on)
+}
+
+/// The processor seconds of the calling thread.
+pub fn thread_seconds() -> f64 {
+    seconds_on(ClockId::CLOCK_THREAD_CPUTIME_ID)
+}
+
+fn seconds_on(clock: ClockId) -> f64 {
+    clock.now().map_or(0.0, |time| Duration::from(time).as_secs_f64())
+}
+
+/// Returns the result of `work`, and the load of all processors meanwhile.
+pub fn with_busy_percent<T>(work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<(T, f64)> {
+    let (busy_before, all_before) = processor_ticks()?;
+    let result = work()?;
+    let (busy, all) = processor_ticks()?;
+    Ok((result, 100.0 * (busy - busy_before) as f64 / (all - all_before).max(1) as f64))
+}
+
+/// Returns the busy and the total time of all processors.
+fn processor_ticks() -> anyhow::Result<(u64, u64)> {
+    let text = fs::read_to_string("/proc/stat")?;
+    let ticks: Vec<u64> =
+        text.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<_, _>>()?;
+    let all = ticks.iter().sum::<u64>();
+    // The fourth and fifth are idle time and waiting for disks.
+    Ok((all - ticks.get(3..5).context("/proc/stat is too short")?.iter().sum::<u64>(), all))
 }
 
 /// Returns the CPU seconds of this process and its reaped children.

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use velo_tests::services::http;
+use tempfile::TempDir;
 use velo_tests::{Cluster, Node, Settings};
 
+use crate::certificates;
 use crate::nodes::text;
+use crate::timing::with_busy_percent;
 use crate::tools::{self, Server};
 use crate::warm_memory::with_warm_memory;
 
@@ -21,24 +23,41 @@ const CREDENTIALS: [(&str, &str); 4] = [
     ("AWS_REGION", "us-east-1"),
     ("AWS_EC2_METADATA_DISABLED", "true"),
 ];
-/// The most copies of the model that one load makes, besides its tensors.
-const MAX_HOSTS: usize = 3;
+/// The most memory that is warmed for one load, besides its tensors.
+const MAX_WARM_BYTES: u64 = 6 << 30;
 /// The model in the bucket.
 pub const URL: &str = "s3://models/model/";
+/// The same files at a hub, which states their SHA-256.
+pub const HUB_URL: &str = "hf://org/model";
 
 /// The model, and the interpreter that has the loaders.
 pub struct Model {
     python: PathBuf,
-    /// Its files.
-    pub folder: PathBuf,
-    /// Their size.
+    folder: TempDir,
+    /// The size of its files.
     pub bytes: u64,
+}
+
+/// The way to a bucket.
+#[derive(Clone, Copy)]
+pub struct Link {
+    /// The rate that all connections share. With 0 there is no limit.
+    pub bytes_per_s: u64,
+    /// Whether the bucket uses TLS.
+    pub has_tls: bool,
+}
+
+impl Link {
+    /// Plain HTTP without a limit.
+    pub const UNLIMITED: Self = Self { bytes_per_s: 0, has_tls: false };
 }
 
 /// A bucket that serves the model.
 pub struct Bucket<'a> {
     model: &'a Model,
     server: Server,
+    scheme: &'static str,
+    certificates: TempDir,
 }
 
 /// The result of the slowest process.
@@ -50,14 +69,24 @@ pub struct Sample {
     pub seconds: f64,
     /// The bytes that passed the loopback interface, divided by those of one process's tensors.
     pub traffic: f64,
+    /// The bytes that left the bucket, divided by those of the model.
+    pub copies: f64,
+    /// The load of all processors of this machine.
+    pub busy_percent: f64,
 }
 
 impl Model {
-    /// Writes a model with shards of 128 MiB.
-    pub fn make(python: PathBuf, folder: &Path, shards: u64) -> anyhow::Result<Self> {
-        let model = Self { python, folder: folder.to_owned(), bytes: shards << 27 };
-        tools::run(&mut model.program(&[LOADER, "make", text(folder)?, &shards.to_string()]))?;
+    /// Writes a model with shards of 128 MiB into a tmpfs.
+    pub fn make(python: &Path, shards: u64) -> anyhow::Result<Self> {
+        let folder = tempfile::tempdir_in("/dev/shm")?;
+        let model = Self { python: python.to_owned(), folder, bytes: shards << 27 };
+        tools::run(&mut model.program(&[LOADER, "make", text(model.folder())?, &shards.to_string()]))?;
         Ok(model)
+    }
+
+    /// Returns the folder of its files.
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
     }
 
     fn program(&self, arguments: &[&str]) -> Command {
@@ -67,71 +96,96 @@ impl Model {
         command
     }
 
-    /// Starts a bucket whose connections share this rate. With 0 it has no limit.
-    pub fn serve(&self, bytes_per_s: u64) -> anyhow::Result<Bucket<'_>> {
+    /// Starts a bucket.
+    pub fn serve(&self, link: Link) -> anyhow::Result<Bucket<'_>> {
         let address = tools::free_address()?;
-        let command = self.program(&[
-            BUCKET,
-            &address.port().to_string(),
-            text(&self.folder)?,
-            &bytes_per_s.to_string(),
-        ]);
-        let bucket = Bucket { model: self, server: Server::start(command, address)? };
-        ensure!(
-            http("GET", &format!("{}/models", bucket.url()), &[], b"").0 == 200,
-            "the bucket lists nothing"
-        );
-        Ok(bucket)
+        let certificates = tempfile::tempdir()?;
+        certificates::write(certificates.path())?;
+        let rate = link.bytes_per_s.to_string();
+        let mut command = self.program(&[BUCKET, &address.port().to_string(), text(self.folder())?, &rate]);
+        command.args(link.has_tls.then_some(certificates.path()));
+        let scheme = if link.has_tls { "https" } else { "http" };
+        Ok(Bucket { model: self, server: Server::start(command, address)?, scheme, certificates })
     }
 }
 
 impl Bucket<'_> {
     fn url(&self) -> String {
-        format!("http://{}", self.server.address)
+        format!("{}://{}", self.scheme, self.server.address)
+    }
+
+    /// The hub's files are on another host, as those of the public one are.
+    fn hub_url(&self) -> String {
+        format!("{}://localhost:{}", self.scheme, self.server.address.port())
+    }
+
+    fn authority(&self) -> PathBuf {
+        self.certificates.path().join("authority.pem")
+    }
+
+    /// Returns the variables with which clients trust the bucket.
+    fn trust(&self) -> [(&'static str, String); 2] {
+        ["SSL_CERT_FILE", "AWS_CA_BUNDLE"].map(|name| (name, self.authority().display().to_string()))
+    }
+
+    /// Turns the limit on or off, and returns the bytes that the bucket has sent since the last call.
+    fn set_limit(&self, state: &str) -> anyhow::Result<f64> {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSf", "--noproxy", "*", "--cacert"]).arg(self.authority());
+        let output = curl.arg(format!("{}/limit/{state}", self.url())).stderr(Stdio::inherit()).output()?;
+        String::from_utf8(output.stdout)?.parse().context("the bucket does not respond")
     }
 
     /// Returns the settings of a node that reads this bucket.
     pub fn settings(&self, memory: Option<&'static str>) -> Settings {
-        let environment = CREDENTIALS.map(|(name, value)| (name, value.to_owned())).into();
+        let credentials = CREDENTIALS.map(|(name, value)| (name, value.to_owned()));
         Settings {
             memory,
-            extra: format!("[origin]\nendpoint = '{}'\n", self.url()),
-            environment,
+            extra: format!("[origin]\nendpoint = '{}'\n[hub]\nupstream = '{}'\n", self.url(), self.hub_url()),
+            environment: credentials.into_iter().chain(self.trust()).collect(),
             ..Settings::default()
         }
     }
 
-    /// Loads the model from the bucket on each of some new nodes, with this number of processes on each.
-    pub fn load_on_new_nodes(&self, way: &str, (hosts, ranks): (usize, usize)) -> anyhow::Result<Sample> {
-        let cluster = Cluster::start_with(hosts, &self.settings(Some(super::TIER)));
-        self.load([way, URL, ""], &Vec::from_iter(cluster.nodes.iter().map(Some).cycle().take(hosts * ranks)))
+    /// Loads the model from the bucket on a new node, with this number of processes.
+    pub fn load_on_new_node(&self, way: &str, ranks: usize) -> anyhow::Result<Sample> {
+        let cluster = Cluster::start_with(1, &self.settings(Some(super::TIER)));
+        self.load([way, URL, ""], &vec![cluster.nodes.last(); ranks])
     }
 
     /// Runs one loader for each of `nodes`. The arguments are its way, the content and a setting.
     pub fn load(&self, [way, what, setting]: [&str; 3], nodes: &[Option<&Node>]) -> anyhow::Result<Sample> {
-        let start = |node: &Option<&Node>| {
-            let mut command = self.model.program(&[LOADER, way, text(&self.model.folder)?, what, setting]);
+        let shared = tempfile::tempdir()?;
+        let start = |(host, node): (usize, &Option<&Node>)| {
+            let mut command = self.model.program(&[LOADER, way, text(self.model.folder())?, what, setting]);
             command
-                .env("AWS_ENDPOINT_URL", self.url())
+                .args([&host.to_string(), text(shared.path())?])
+                .envs([("AWS_ENDPOINT_URL", self.url()), ("HF_ENDPOINT", self.hub_url())])
+                .env("HOME", shared.path())
+                .envs(self.trust())
                 .envs(node.map(|node| ("VELO_DATA_DIR", node.dir.join("data"))));
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             anyhow::Ok(Loader { output: BufReader::new(child.stdout.take().context("a pipe")?), child })
         };
-        let mut loaders = nodes.iter().map(start).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut loaders = nodes.iter().enumerate().map(start).collect::<anyhow::Result<Vec<_>>>()?;
         loaders.iter_mut().try_for_each(|loader| loader.numbers().map(drop))?;
+        self.set_limit("on")?;
         let before = loopback_bytes()?;
-        let results = with_warm_memory(self.model.bytes * nodes.len().min(MAX_HOSTS) as u64, || {
+        let run = || {
             loaders.iter_mut().try_for_each(Loader::proceed)?;
             loaders.iter_mut().map(Loader::numbers).collect::<anyhow::Result<Vec<_>>>()
-        })??;
+        };
+        let warm_bytes = MAX_WARM_BYTES.min(self.model.bytes * nodes.len() as u64);
+        let (results, busy_percent) = with_warm_memory(warm_bytes, || with_busy_percent(run))??;
         let moved_bytes = loopback_bytes()? - before;
+        let copies = self.set_limit("off")? / self.model.bytes as f64;
         for loader in &mut loaders {
             loader.proceed()?;
             ensure!(loader.child.wait()?.success(), "{way} has loaded wrong tensors");
         }
         let [first_seconds, seconds, bytes] =
             [0, 1, 2].map(|column| results.iter().map(|numbers| numbers[column]).fold(0.0, f64::max));
-        Ok(Sample { first_seconds, seconds, traffic: moved_bytes / bytes })
+        Ok(Sample { first_seconds, seconds, traffic: moved_bytes / bytes, copies, busy_percent })
     }
 }
 

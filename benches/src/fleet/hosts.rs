@@ -1,13 +1,13 @@
 //! The network namespaces of a fleet, and the measurement of one distribution over their links.
 
-use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::Context as _;
 use velo_tests::content::random_file;
 use velo_tests::namespaces::{End, Hub};
+
+use crate::timing::with_busy_percent;
 
 /// The size of a fleet, of its links and of its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,24 +60,11 @@ pub struct Run {
 impl Run {
     /// Measures the time of `work`, and the load of the machine.
     pub fn of(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Self> {
-        let (busy_before, all_before) = processor_ticks()?;
         let started = Instant::now();
-        work()?;
+        let ((), busy_percent) = with_busy_percent(work)?;
         let seconds = started.elapsed().as_secs_f64();
-        let (busy, all) = processor_ticks()?;
-        let busy_percent = 100.0 * (busy - busy_before) as f64 / (all - all_before).max(1) as f64;
         Ok(Self { seconds, busy_percent, ..Self::default() })
     }
-}
-
-/// Returns the busy and the total time of all processors.
-fn processor_ticks() -> anyhow::Result<(u64, u64)> {
-    let text = fs::read_to_string("/proc/stat")?;
-    let ticks: Vec<u64> =
-        text.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<_, _>>()?;
-    let all = ticks.iter().sum::<u64>();
-    // The fourth and fifth are idle time and waiting for disks.
-    Ok((all - ticks.get(3..5).context("/proc/stat is too short")?.iter().sum::<u64>(), all))
 }
 
 /// One host for each node, and one for a web server. Their files are in memory.

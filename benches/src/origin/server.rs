@@ -7,10 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use velo_tests::{Cluster, Settings};
 
 use super::content::{BUCKET, COMMIT, Content, REPOSITORY, UPLOADS};
+use crate::certificates;
 use crate::nodes::text;
 use crate::timing::io_counter;
 use crate::tools::{self, Server};
@@ -74,7 +74,7 @@ pub struct Origin {
 impl Origin {
     /// Starts the server with its own files in `dir`.
     pub fn start(dir: &Path, content: Content) -> anyhow::Result<Self> {
-        write_certificates(dir)?;
+        certificates::write(dir)?;
         fs::write(dir.join("nginx.conf"), configuration(dir, &content))?;
         let [limited, http2, unlimited] =
             [Link::Limited, Link::Http2, Link::Unlimited].map(|link| link as u16);
@@ -155,19 +155,6 @@ impl Origin {
         let log = fs::read_to_string(self.dir.join("sent.log"))?;
         Ok(log.lines().map(str::parse::<u64>).sum::<Result<u64, _>>()?)
     }
-}
-
-fn write_certificates(dir: &Path) -> anyhow::Result<()> {
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    authority.distinguished_name.push(DnType::CommonName, "benchmark authority");
-    let authority_key = KeyPair::generate()?;
-    fs::write(dir.join("authority.pem"), authority.self_signed(&authority_key)?.pem())?;
-
-    let key = KeyPair::generate()?;
-    let names = CertificateParams::new(["localhost", "127.0.0.1"].map(str::to_owned))?;
-    fs::write(dir.join("server.pem"), names.signed_by(&key, &Issuer::new(authority, authority_key))?.pem())?;
-    Ok(fs::write(dir.join("server.key"), key.serialize_pem())?)
 }
 
 /// Returns the configuration of a single nginx process.
