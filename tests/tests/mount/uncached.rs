@@ -3,9 +3,9 @@
 use std::fs::{self, File};
 use std::process::Command;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use velo_tests::content::random_file;
-use velo_tests::{has_program, skip, wait_until};
+use velo_tests::{Cluster, has_program, skip, wait_until};
 
 use super::failures::{is_linux_since, signal};
 use super::{MountPoint, can_mount, cluster, mount, stop};
@@ -22,22 +22,73 @@ for flags in (mmap.MAP_SHARED, mmap.MAP_PRIVATE):
 print(pages[0], end='')
 ";
 
+/// Maps a file and reads its first byte if there is a second argument. Otherwise it only maps the file.
+const MAP: &str = "
+import mmap, sys
+with open(sys.argv[1], 'rb') as file:
+    mapping = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+if sys.argv[2:]:
+    mapping[0]
+";
+
+/// Whether the test can run on this host.
+fn can_bypass() -> bool {
+    let is_possible = is_linux_since((6, 6)) && has_program("python3");
+    if !is_possible {
+        skip("velo mount: uncached files need Linux 6.6, and their test python3");
+    }
+    is_possible && can_mount()
+}
+
+/// Mounts a tree with the file `large`, whose only source is stopped. Returns the mount's process.
+fn mount_without_source(cluster: &Cluster, mount_point: &MountPoint) -> Option<Pid> {
+    let node = &cluster.nodes[1];
+    // This fetches only the list of files.
+    stop(mount(node, mount_point, &["--lazy", "tree"])?, mount_point);
+    signal(cluster.nodes[0].velod_pid(), Signal::STOP);
+    mount(node, mount_point, &["--timeout", "1h", "tree"])
+}
+
 #[test]
-fn an_arriving_file_is_cached_once_can_be_mapped_and_lets_its_reader_be_killed() {
-    if !can_mount() {
+fn a_second_mapping_does_not_wait_for_the_pages_of_the_first() {
+    if !can_bypass() {
         return;
     }
-    if !is_linux_since((6, 6)) || !has_program("python3") {
-        return skip("velo mount: uncached files need Linux 6.6, and their test python3");
+    let (cluster, _, _) = cluster(|dir| random_file(&dir.join("large"), 1, 16 << 20));
+    let mount_point = MountPoint::new(&cluster, "mounted");
+    let Some(pid) = mount_without_source(&cluster, &mount_point) else { return };
+    let map = |arguments: &[&str]| {
+        let mut python = Command::new("python3");
+        python
+            .args(["-c", MAP])
+            .arg(mount_point.0.join("large"))
+            .args(arguments)
+            .spawn()
+            .expect("python3 runs")
+    };
+    let mut first = map(&["read"]);
+    let proc_file =
+        |name: &str| fs::read_to_string(format!("/proc/{}/{name}", first.id())).unwrap_or_default();
+    wait_until("the first reader waits for a page", || {
+        proc_file("maps").contains("/large") && !proc_file("stat").contains(") R ")
+    });
+
+    let mut second = map(&[]);
+    wait_until("the second reader has its mapping", || second.try_wait().expect("a child").is_some());
+
+    signal(cluster.nodes[0].velod_pid(), Signal::CONT);
+    assert!(second.wait().expect("a child").success() && first.wait().expect("a child").success());
+    stop(pid, &mount_point);
+}
+
+#[test]
+fn an_arriving_file_is_cached_once_can_be_mapped_and_lets_its_reader_be_killed() {
+    if !can_bypass() {
+        return;
     }
     let (cluster, source, _) = cluster(|dir| random_file(&dir.join("large"), 1, (16 << 20) + 123));
-    let node = &cluster.nodes[1];
     let mount_point = MountPoint::new(&cluster, "mounted");
-    // This fetches only the list of files.
-    let Some(pid) = mount(node, &mount_point, &["--lazy", "tree"]) else { return };
-    stop(pid, &mount_point);
-    signal(cluster.nodes[0].velod_pid(), Signal::STOP);
-    let pid = mount(node, &mount_point, &["--timeout", "1h", "tree"]).expect("as before");
+    let Some(pid) = mount_without_source(&cluster, &mount_point) else { return };
     let file = File::open(mount_point.0.join("large")).expect("a mounted file");
 
     let mut reader = Command::new("dd");

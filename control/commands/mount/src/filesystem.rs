@@ -254,8 +254,11 @@ impl Passthrough {
         }
         match backing {
             Some(backing) => reply.opened_passthrough(FileHandle(0), FopenFlags::empty(), &backing.id),
-            None if flags.contains(FopenFlags::FOPEN_DIRECT_IO) => reply.opened(UNCACHED, flags),
-            None => reply.opened(FileHandle(0), flags),
+            // Mapping an uncached file drops the cached pages, and waits uninterruptibly for those that others await.
+            None if flags.contains(FopenFlags::FOPEN_DIRECT_IO) && count == 1 => {
+                reply.opened(UNCACHED, flags)
+            }
+            None => reply.opened(FileHandle(0), flags - FopenFlags::FOPEN_DIRECT_IO),
         }
     }
 }
