@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use serde_json::Value;
 use velo_tests::content::{many_files, random_file};
@@ -173,8 +174,10 @@ impl Subject {
             "--set net.nothing=1 status",
         ];
         for words in all {
-            if words == "replicate status" {
-                self.wait_for_policies();
+            match words {
+                "replicate status" => self.wait_for_policies(),
+                "top --once" => self.record_a_cause(),
+                _ => {}
             }
             self.ask(words, true, &mut found);
         }
@@ -192,6 +195,20 @@ impl Subject {
             let policies = &self.node().json(&["replicate", "status"])["policies"];
             policies.as_array().expect("a list").iter().all(|policy| policy["present"].is_u64())
         });
+    }
+
+    /// Leaves a transfer with a cause. The node samples once a second, so a short transfer may have none.
+    fn record_a_cause(&self) {
+        let missing = format!("blob:{}", "1".repeat(64));
+        let destination = self.cluster.path("missing");
+        let mut get = self.node().command(&["get", &missing, text(&destination), "--wait", "10m"]);
+        let mut get = get.stderr(Stdio::null()).spawn().expect("velo starts");
+        wait_until("a transfer has a cause", || {
+            let top = self.node().json(&["top", "--once"]);
+            top["transfers"].as_array().expect("a list").iter().any(|transfer| transfer["cause"].is_object())
+        });
+        get.kill().expect("a child");
+        get.wait().expect("a child");
     }
 
     fn http(&self, method: &str, path: &str) -> (u16, String, Vec<u8>) {
