@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Paths that are watched if they exist. The root shows the creation of the others.
+/// Paths that are watched if they exist. The root shows the creation of its direct children.
 ///
 /// The folder `velo` is not among them: a scan writes its [`crate::Stamp`] there, and would so cause the next scan.
 const PATHS: [&str; 10] = [

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import errno
 import filecmp
 import http.client
 import json
@@ -208,6 +209,19 @@ def test_zeros_that_a_load_maps_have_their_pages(monkeypatch: pytest.MonkeyPatch
             # The first read of a hole would need a page, and a full tmpfs would answer with SIGBUS.
             assert max(file.stat().st_blocks for file in Path(memory).rglob("*")) * 512 >= 16 * MIB
             assert not tensors["zeros"].any()
+
+
+def test_a_selection_that_the_disk_has_lost_is_an_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    name = next(iter(write_shard(tmp_path / "model/model.safetensors", 32, MIB)))
+    running = Running(tmp_path / "node")
+    with Upstream(tmp_path / "model") as upstream, cluster_of([running]):
+        monkeypatch.setenv("HF_ENDPOINT", upstream.url)
+        monkeypatch.setattr(os, "fdatasync", fail)
+        with pytest.raises(velo.VeloError, match=r"disk cannot store model\.safetensors"):
+            velo.load_file("hf://org/model", select=name.__eq__, node=running.node)
 
 
 def test_a_load_waits_for_its_node_but_not_for_ever(tmp_path: Path) -> None:

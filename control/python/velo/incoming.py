@@ -23,7 +23,7 @@ def read_headers(reader: Reader, entries: List[Entry]) -> List[Tuple[bytes, int]
     headers = []
     for _ in entries:
         headers.append(_read_header(reader))
-        reader.finish()
+        reader.finish(has_copied=True)
     return headers
 
 

@@ -8,7 +8,9 @@ import os
 from collections import deque
 from typing import Dict, Iterable, List, Optional, Tuple
 
+from . import holes
 from .contents import Extent
+from .errors import VeloError
 from .safetensors import MappedFile
 from .trees import Entry
 
@@ -38,6 +40,7 @@ class PlannedFile:
         self.seen: Dict[int, str] = {}
         """The hashes of the pieces that were ready before the file was verified."""
         self._ready: List[Range] = []
+        self._may_have_holes = False
 
     def clamp(self, start: int, end: int) -> Range:
         """Returns the part of a range that is within the file."""
@@ -90,6 +93,21 @@ class PlannedFile:
         self.descriptor, self.size, self._ready = extent.descriptor, extent.size, []
         self.mapped = MappedFile(extent.map_for_tensors(self.is_shared), extent.offset)
         self.is_complete = is_complete
+        self._may_have_holes = holes.may_have_holes(extent.descriptor, is_complete)
+
+    def fill_holes(self, start: int, end: int) -> None:
+        """Makes sure that a range that is ready has its pages."""
+        if self._may_have_holes:
+            holes.fill(self.mapped.memory, start, end)
+
+    def flush(self) -> None:
+        """Waits until the disk has the file. A write that it has lost would read as zeros once its page is evicted."""
+        try:
+            if self.descriptor is not None:
+                os.fdatasync(self.descriptor)
+        except OSError as error:
+            message = f"the node's disk cannot store {self.entry.path or 'the file'}: {error.strerror}: check that disk"
+            raise VeloError(message, "io") from error
 
     def close(self) -> None:
         """Closes the file, so that the node can free its space when the tensors are gone."""

@@ -110,6 +110,7 @@ class Reader:
         file.consume(start, end)
         if not file.has(start, end):
             self._fetch(file, (start, end))
+        file.fill_holes(start, end)
         if self._takes_plans and time.monotonic() >= self._next_update:
             self._move_window((start, end))
         self._position += end - start
@@ -125,10 +126,15 @@ class Reader:
             while not self._ask((0, 1), seen[at : at + MAX_RANGES]).get("verified"):
                 pause(0.002)
 
-    def finish(self) -> None:
-        """Goes on to the next file. If all of a URL's file was read, it is confirmed first."""
+    def finish(self, has_copied: bool = False) -> None:
+        """Goes on to the next file. If all of a URL's file was read, it is confirmed first.
+
+        The node flushes only complete files, so a part that the caller has not copied is flushed here.
+        """
         if self._files[0].whole:
             self.confirm()
+        elif self._has_unflushed and not (self._copies or has_copied):
+            self._files[0].flush()
         self._files.popleft().close()
         self._next_update = 0.0
         if not self._files and self._total is not None:

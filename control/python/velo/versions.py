@@ -7,7 +7,7 @@ import os
 import time
 from typing import Any, Dict, Iterable, Iterator, List, NamedTuple, Optional, Tuple
 
-from . import safetensors, schemas
+from . import holes, safetensors, schemas
 from .errors import InvalidError, NotFoundError, UnreachableError
 from .node import Node
 from .publishing import publish as publish
@@ -81,6 +81,8 @@ class Version:
         try:
             for extent in extents:
                 file = MappedFile(extent.map_for_tensors(is_shared), extent.offset)
+                if holes.may_have_holes(extent.descriptor, is_complete=True):
+                    holes.fill(file.memory, 0, extent.size)
                 published = file.memory if is_shared else extent.map()
                 self._files.append(file)
                 for info in sorted(safetensors.read_header(published)):

@@ -42,8 +42,8 @@ pub struct PlannedRead {
     pub ranges: Vec<(u64, u64)>,
     /// Up to 1024 of the `values` of earlier responses. The request fails if the verified file has others.
     pub seen: Vec<(u64, String)>,
-    /// Whether the reader has copied the `seen` pieces, so that their confirmation need not wait for the disk. Nodes of
-    /// 0.17.0 refuse this key, so send it only after a response with `unflushed`.
+    /// Whether the reader has copied the `seen` pieces, so that their confirmation need not wait for the disk. Older
+    /// nodes refuse this key, so send it only after a response with `unflushed`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
 }

@@ -72,7 +72,7 @@ pub struct Draft {
     pub(super) device: Arc<Device>,
     /// Only for a file of the store that is on a disk.
     writeback_errors: Option<WritebackErrors>,
-    /// See [`Self::expect_reader`].
+    /// See [`Self::file`].
     has_reader: AtomicBool,
     /// See [`Self::is_verified`].
     is_verified: AtomicBool,
@@ -185,10 +185,11 @@ impl Draft {
     /// Whether a reader may end before the commit.
     ///
     /// A disk can lose a write until the flush, and a mapping would later show zeros. So only a reader that has copied
-    /// its bytes need not wait, and only if the disk has lost nothing up to now.
+    /// its bytes need not wait, and only if the disk has lost nothing up to now. The file of a resumed draft may have
+    /// changed while it was closed, so its readers always wait.
     pub fn releases_reader(&self, has_copied: bool) -> bool {
         let is_intact = || self.writeback_errors.as_ref().is_some_and(|errors| !errors.has_any());
-        self.is_verified() && (self.is_in_memory() || has_copied && is_intact())
+        self.is_verified() && self.is_clean && (self.is_in_memory() || has_copied && is_intact())
     }
 
     /// See [`Self::is_verified`].
@@ -196,16 +197,11 @@ impl Draft {
         self.is_verified.store(true, Ordering::Release);
     }
 
-    /// Notes that a process will map the file. Zeros in memory then keep their pages, and writes no longer start their
-    /// writeback, which blocks while the disk is busy.
-    pub(super) fn expect_reader(&self) {
+    /// Returns the file that has the pieces, for a reader. Writes then no longer start their writeback, which blocks
+    /// while the disk is busy.
+    pub fn file(&self) -> &File {
         self.has_reader.store(true, Ordering::Relaxed);
         self.writer.note_reader();
-    }
-
-    /// Returns the file that has the pieces, for a reader.
-    pub fn file(&self) -> &File {
-        self.expect_reader();
         &self.file
     }
 
@@ -278,10 +274,7 @@ impl Draft {
         self.set_value(index, value)?;
         let has_ended = self.has_ended.read();
         if !*has_ended && !self.has(index) {
-            // A mapping needs a page for zeros too, and its reader would be killed if the tmpfs had none left.
-            if !self.has_reader.load(Ordering::Relaxed) {
-                punch_zeros(&self.file, bytes, index * PIECE_BYTES).map_err(file_error)?;
-            }
+            punch_zeros(&self.file, bytes, index * PIECE_BYTES).map_err(file_error)?;
             self.record_written(index, value);
         }
         self.places.iter().for_each(|places| places.forget(index));

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
@@ -28,8 +27,6 @@ type Buffer = Arc<Mutex<Piece>>;
 #[derive(Default)]
 pub struct Arrivals {
     draft: Mutex<Option<Arc<Draft>>>,
-    /// It is changed and read with `draft` locked.
-    expects_reader: AtomicBool,
     incomplete: Mutex<HashMap<u64, Buffer>>,
     spares: Spares,
     changed: watch::Sender<()>,
@@ -43,20 +40,8 @@ impl Arrivals {
 
     /// Offers a draft to readers, or withdraws it so that it can close.
     pub fn set_draft(&self, draft: Option<Arc<Draft>>) {
-        let mut current = self.draft.lock();
-        if self.expects_reader.load(Ordering::Relaxed) {
-            draft.iter().for_each(|draft| draft.expect_reader());
-        }
-        *current = draft;
-        drop(current);
+        *self.draft.lock() = draft;
         self.notify();
-    }
-
-    /// Notes that a process will map the draft, which may not be open yet.
-    pub fn expect_reader(&self) {
-        let current = self.draft.lock();
-        self.expects_reader.store(true, Ordering::Relaxed);
-        current.iter().for_each(|draft| draft.expect_reader());
     }
 
     /// Wakes the readers, because the draft has new pieces.

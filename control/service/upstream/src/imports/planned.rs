@@ -72,7 +72,6 @@ impl PlannedDownload {
             let want =
                 |pieces: &Range<u64>| self.downloads.want(self.access.clone(), pieces.clone(), Caller::Plan);
             self.wants = pieces.iter().map(want).collect();
-            self.wants.iter().for_each(|want| want.download.arrivals.expect_reader());
             self.pieces = pieces;
         }
     }

@@ -1,0 +1,45 @@
+"""Gives the holes of a file in memory their pages before a tensor needs them.
+
+The memory tier stores zeros as holes. The first read of a hole through a mapping allocates a page, and a full tmpfs then
+ends the process with SIGBUS, perhaps long after the load.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import mmap
+import os
+
+from .errors import VeloError
+
+# The modules lack these constants on some builds of Python.
+_F_GET_SEALS = 1034
+_MADV_POPULATE_READ = 22
+
+
+def may_have_holes(descriptor: int, is_complete: bool) -> bool:
+    """Whether a file is in memory, and some of its pages may be missing."""
+    try:
+        # Only the files of a tmpfs have seals.
+        fcntl.fcntl(descriptor, _F_GET_SEALS)
+    except OSError:
+        return False
+    status = os.fstat(descriptor)
+    return not is_complete or status.st_blocks * 512 < status.st_size
+
+
+def fill(memory: memoryview, start: int, end: int) -> None:
+    """Allocates the pages of a range. ``memory`` reaches to the end of its mapping."""
+    mapping = memory.obj
+    if start >= min(end, len(memory)) or not isinstance(mapping, mmap.mmap):
+        return
+    before = len(mapping) - len(memory)
+    first = (before + start) // mmap.PAGESIZE * mmap.PAGESIZE
+    try:
+        mapping.madvise(_MADV_POPULATE_READ, first, before + end - first)
+    except OSError as error:
+        # Linux before 5.14 does not know the advice.
+        if error.errno != errno.EINVAL:
+            message = "the tmpfs of the memory tier has no room for the zeros of a file: free space there, or enlarge it"
+            raise VeloError(message, "full") from error
