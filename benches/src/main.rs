@@ -150,7 +150,7 @@ impl Area {
 struct Arguments {
     /// The area to measure.
     area: Area,
-    /// Use small sizes and few repetitions. Ends within 60 seconds, is only indicative, and writes no file.
+    /// Use small sizes and few repetitions. Ends within a few minutes, is only indicative, and writes no file.
     #[arg(long)]
     quick: bool,
     /// Print one JSON object per row instead of a table.

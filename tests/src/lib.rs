@@ -479,7 +479,7 @@ impl Cluster {
         };
         let fabric_bytes = received(fabric);
         let total_bytes = self.nodes.iter().map(received_by).sum::<u64>();
-        println!("{fabric_bytes} of {total_bytes} bytes over {fabric}");
+        eprintln!("{fabric_bytes} of {total_bytes} bytes over {fabric}");
         let log = || self.nodes.iter().map(Node::log_tail).collect::<String>();
         assert!(fabric_bytes > 0, "nothing came over {fabric}:\n{}", log());
         assert!(

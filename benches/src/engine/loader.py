@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from pathlib import Path
 from typing import Any, Callable, Dict, Iterator, Tuple
 
@@ -98,6 +99,9 @@ def through_hub(url: str) -> Callable[[], Tensors]:
 def through_torrent(url: str, options: str, host: int, shared: Path) -> Callable[[], Tensors]:
     """The first host downloads with s5cmd and writes a torrent. Each other host connects to all hosts before it."""
     import libtorrent
+
+    # These calls work in all versions of libtorrent 2, and their successors only in the newest.
+    warnings.simplefilter("ignore", DeprecationWarning)
 
     unused = {f"enable_{name}": False for name in ("dht", "lsd", "upnp", "natpmp", "outgoing_utp", "incoming_utp")}
     address = f"127.0.0.1:{_FIRST_TORRENT_PORT + host}"
