@@ -87,15 +87,11 @@ pub(super) fn signal(pid: i32, signal: Signal) {
     kill_process(Pid::from_raw(pid).expect("a process"), signal).expect("it runs");
 }
 
-pub(super) fn is_linux_since(version: (u32, u32)) -> bool {
-    let release = rustix::system::uname();
-    let mut numbers = release.release().to_str().expect("a version").split(['.', '-']).flat_map(str::parse);
-    numbers.next().zip(numbers.next()) >= Some(version)
-}
-
 /// Returns the standby process of a mount, or `None` if the kernel cannot resend FUSE requests.
 fn standby_of(serving: Pid) -> Option<Pid> {
-    if !is_linux_since((6, 9)) {
+    let release = rustix::system::uname();
+    let mut numbers = release.release().to_str().expect("a version").split(['.', '-']).map(str::parse::<u32>);
+    if (numbers.next()?.ok()?, numbers.next()?.ok()?) < (6, 9) {
         return None;
     }
     let children = format!("/proc/{0}/task/{0}/children", serving.as_raw_nonzero());

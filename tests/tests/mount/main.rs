@@ -6,8 +6,8 @@ mod damage;
 mod environments;
 mod failures;
 mod limits;
+mod mappings;
 mod small_files;
-mod uncached;
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};

@@ -21,7 +21,6 @@ use crate::handover::KernelInit;
 use crate::listing::{Attributes, Child, Content, Kind, Listing};
 use crate::open_files::{Backing, OpenFiles, SharedOpenTable};
 use crate::reads::Reads;
-use crate::uncached::{Caller, Uncached};
 
 /// Lifetime of the kernel's cached entries and attributes. A mounted tree never changes.
 const CACHE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -31,8 +30,6 @@ const MAX_BACKGROUND: u16 = 512;
 const BLOCK_BYTES: u64 = 4096;
 /// Bytes dropped from the page cache per call. Smaller files stay cached.
 const INVALIDATE_BYTES: u64 = 16 << 20;
-/// The handle of files that bypass the page cache. All others have 0.
-const UNCACHED: FileHandle = FileHandle(1);
 
 /// A mounted tree.
 pub(crate) struct TreeFilesystem {
@@ -42,7 +39,6 @@ pub(crate) struct TreeFilesystem {
     /// Timestamp of entries for which the tree stores none.
     default_time: SystemTime,
     passthrough: Arc<Passthrough>,
-    uncached: Uncached,
     /// Whether `FUSE_NO_OPENDIR_SUPPORT` was negotiated.
     no_opendir: bool,
     kernel: Arc<OnceLock<KernelInit>>,
@@ -90,11 +86,10 @@ impl TreeFilesystem {
         owner: (u32, u32),
         default_time: SystemTime,
         passthrough: Passthrough,
-        uncached: Uncached,
     ) -> Self {
         let passthrough = Arc::new(passthrough);
         let kernel = Arc::default();
-        Self { listing, reads, owner, default_time, passthrough, uncached, no_opendir: false, kernel }
+        Self { listing, reads, owner, default_time, passthrough, no_opendir: false, kernel }
     }
 
     /// Returns the cell that receives the kernel's `FUSE_INIT` parameters.
@@ -212,8 +207,8 @@ impl Passthrough {
         }
     }
 
-    /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it, and otherwise with `flags`.
-    fn reply_open(&self, inode: u64, stored: Option<Arc<File>>, flags: FopenFlags, reply: ReplyOpen) {
+    /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it.
+    fn reply_open(&self, inode: u64, stored: Option<Arc<File>>, keep_cache: bool, reply: ReplyOpen) {
         #[allow(unsafe_code)]
         let wrap = |number| {
             // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
@@ -254,11 +249,8 @@ impl Passthrough {
         }
         match backing {
             Some(backing) => reply.opened_passthrough(FileHandle(0), FopenFlags::empty(), &backing.id),
-            // Mapping an uncached file drops the cached pages, and waits uninterruptibly for those that others await.
-            None if flags.contains(FopenFlags::FOPEN_DIRECT_IO) && count == 1 => {
-                reply.opened(UNCACHED, flags)
-            }
-            None => reply.opened(FileHandle(0), flags - FopenFlags::FOPEN_DIRECT_IO),
+            None if keep_cache => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
+            None => reply.opened(FileHandle(0), FopenFlags::empty()),
         }
     }
 }
@@ -283,7 +275,6 @@ impl Filesystem for TreeFilesystem {
         wanted.into_iter().for_each(|flag| _ = config.add_capabilities(flag));
         self.no_opendir = config.add_capabilities(InitFlags::FUSE_NO_OPENDIR_SUPPORT).is_ok();
         let _ = config.set_max_background(MAX_BACKGROUND);
-        self.uncached.negotiate(config);
         let is_supported = self.passthrough.depth > 0
             && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(self.passthrough.depth).is_ok();
@@ -319,32 +310,29 @@ impl Filesystem for TreeFilesystem {
     }
 
     fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
-        self.reads.read(inode.0, 0..u64::MAX, None, Box::new(|target| reply_data(target, reply)));
+        self.reads.read(inode.0, 0..u64::MAX, Box::new(|target| reply_data(target, reply)));
     }
 
-    fn open(&self, request: &Request, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
+    fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let passthrough = Arc::clone(&self.passthrough);
-        let (stored, is_standalone) = match self.listing.content(inode.0) {
-            Some(Content::Standalone(sized_blob)) => (sized_blob, true),
+        let (stored, wants_passthrough) = match self.listing.content(inode.0) {
+            Some(Content::Standalone(sized_blob)) => {
+                (sized_blob, passthrough.enabled.load(Ordering::Relaxed))
+            }
+            // Passthrough needs a file of its own.
             Some(Content::Packed { pack, .. }) => (pack, false),
             None => return reply.error(Errno::EISDIR),
         };
-        // Passthrough needs a file of its own.
-        let wants_passthrough = is_standalone && passthrough.enabled.load(Ordering::Relaxed);
-        let may_bypass = is_standalone && self.uncached.suits(stored.size_bytes, Caller(request.pid()));
-        self.reads.open(inode.0, stored, wants_passthrough || may_bypass, move |file, keep_cache| {
-            let mut flags = FopenFlags::empty();
-            flags.set(FopenFlags::FOPEN_KEEP_CACHE, keep_cache);
-            flags.set(FopenFlags::FOPEN_DIRECT_IO, may_bypass && file.is_none());
-            passthrough.reply_open(inode.0, file, flags, reply);
+        self.reads.open(inode.0, stored, wants_passthrough, move |file, keep_cache| {
+            passthrough.reply_open(inode.0, file, keep_cache, reply);
         });
     }
 
     fn read(
         &self,
-        request: &Request,
+        _: &Request,
         inode: INodeNo,
-        handle: FileHandle,
+        _: FileHandle,
         offset: u64,
         size: u32,
         _: OpenFlags,
@@ -352,11 +340,7 @@ impl Filesystem for TreeFilesystem {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
-        let caller = (handle == UNCACHED).then(|| Caller(request.pid()));
-        if caller.is_some() {
-            self.uncached.record_read(size);
-        }
-        self.reads.read(inode.0, range, caller, Box::new(|bytes| reply_data(bytes, reply)));
+        self.reads.read(inode.0, range, Box::new(|bytes| reply_data(bytes, reply)));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {

@@ -14,7 +14,6 @@
 //! | `blobs` | caches descriptors from velod and tracks verified pieces |
 //! | `retained` | keeps complete files open, so that reads need no velod |
 //! | `page_cache` | decides whether the kernel's cached pages are still valid |
-//! | `uncached` | decides which opens bypass the kernel's cache |
 //! | `demands` | starts on-demand transfers |
 //! | `small_files` | chooses between fetching a small file and fetching its pack; no I/O |
 //! | `failures` | recognises the kernel's retries of failed reads; no I/O |
@@ -53,7 +52,6 @@ mod session;
 mod small_files;
 mod stale;
 mod supply;
-mod uncached;
 
 use std::ops::Range;
 use std::path::PathBuf;

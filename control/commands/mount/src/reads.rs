@@ -32,7 +32,6 @@ use crate::profile::Recorder;
 use crate::retained::Retained;
 use crate::small_files::is_small_pack;
 use crate::supply::{ReadError, RemoteSupply, fetch_by_id};
-use crate::uncached::Caller;
 
 /// Size limit of the pool. Each thread uses one of the connections that velod accepts.
 const MAX_THREADS: usize = 24;
@@ -73,8 +72,6 @@ struct PendingRead {
     /// The latest error other than a timeout.
     last_error: Option<String>,
     remote: Option<RemoteSupply>,
-    /// The thread that cannot die before this read has ended.
-    caller: Option<Caller>,
 }
 
 /// Handle for submitting reads.
@@ -140,7 +137,7 @@ impl Reads {
     }
 
     /// Reads a range of a file or link, clamped to its size, and records it in the profile.
-    pub(crate) fn read(&self, inode: u64, range: Range<u64>, caller: Option<Caller>, callback: ReadCallback) {
+    pub(crate) fn read(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
         let shared = &self.0;
         if shared.recorder.is_recording()
             && let Some((sized_blob, needed)) =
@@ -153,17 +150,11 @@ impl Reads {
                 _ => shared.recorder.record(&sized_blob, Pieces::new(sized_blob.size_bytes).covering(needed)),
             }
         }
-        self.read_unrecorded(inode, range, caller, callback);
+        self.read_unrecorded(inode, range, callback);
     }
 
     /// Reads a range without recording it in the profile.
-    pub(crate) fn read_unrecorded(
-        &self,
-        inode: u64,
-        range: Range<u64>,
-        caller: Option<Caller>,
-        callback: ReadCallback,
-    ) {
+    pub(crate) fn read_unrecorded(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
         let shared = &self.0;
         if let Some((sized_blob, needed)) =
             shared.locate(inode, &range).filter(|(_, range)| !range.is_empty())
@@ -189,7 +180,6 @@ impl Reads {
                         is_retry,
                         last_error: None,
                         remote: shared.remote.clone().map(RemoteSupply::new),
-                        caller,
                     },
                     callback,
                 ));
@@ -206,13 +196,13 @@ impl Reads {
         self.submit(Task::Probe { blob, callback, deadline: Instant::now() + RESPONSE_TIMEOUT });
     }
 
-    /// Prepares the open of a file whose content is in `stored`. `callback` gets the stored file, if it is
-    /// wanted and complete, and whether the kernel may keep its cached pages.
+    /// Prepares the open of a file whose content is in `stored`. `callback` gets the file for passthrough, if
+    /// that is wanted and possible, and whether the kernel may keep its cached pages.
     pub(crate) fn open(
         &self,
         inode: u64,
         stored: SizedBlob,
-        wants_file: bool,
+        wants_passthrough: bool,
         callback: impl FnOnce(Option<Arc<File>>, bool) + Send + 'static,
     ) {
         self.0.blobs.close_if_deleted(&stored.blob);
@@ -222,12 +212,12 @@ impl Reads {
             *self.0.blobs.get(stored).key.lock() = id;
         }
         let is_cache_valid = self.0.page_cache.is_valid(inode);
-        if is_cache_valid && !wants_file {
+        if is_cache_valid && !wants_passthrough {
             return callback(None, true);
         }
         let reads = self.clone();
         let on_probed = move |blob: &Arc<Blob>| {
-            let file = if wants_file { blob.whole_file() } else { None };
+            let file = if wants_passthrough { blob.whole_file() } else { None };
             if file.is_some() {
                 reads.record_open(blob);
             }
@@ -353,9 +343,6 @@ impl Shared {
             Ok(false) | Err(ReadError::TimedOut) => {}
             Err(ReadError::Transient(reason)) => read.last_error = Some(reason),
             Err(ReadError::Permanent(reason)) => return self.fail(inode, &range, &reason, callback),
-        }
-        if read.caller.and_then(Caller::is_killed) == Some(true) {
-            return callback.into_iter().for_each(|callback| callback(None));
         }
         if !read.is_retry
             && let Some((sized_blob, _)) = self.locate(inode, &range)

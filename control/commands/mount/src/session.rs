@@ -21,7 +21,6 @@ use crate::listing::Listing;
 use crate::overlay::{Changes, Overlay};
 use crate::reads::Reads;
 use crate::stale::remove_stale;
-use crate::uncached::Uncached;
 use crate::{Control, MountError, Options, RemoteFiles, Subject};
 
 /// Read-ahead size. The default of 128 KiB would cause many small requests.
@@ -193,8 +192,7 @@ impl MountParts {
         let depth = if options.passthrough { stack_depth(store) } else { 0 };
         let passthrough = Passthrough::new(depth, opens).map_err(MountError::Serve)?;
         let open_table = passthrough.open_table().map_err(MountError::Serve)?;
-        let uncached = Uncached::new(options.fetching.lazy);
-        let files = TreeFilesystem::new(listing, reads.clone(), owner, time, passthrough, uncached);
+        let files = TreeFilesystem::new(listing, reads.clone(), owner, time, passthrough);
         Ok(Self { filesystem: files, reads, source, open_table })
     }
 }

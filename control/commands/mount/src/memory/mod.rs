@@ -261,9 +261,9 @@ impl Shared {
             }
         });
         if is_background {
-            self.reads.read_unrecorded(self.inode, range, None, callback);
+            self.reads.read_unrecorded(self.inode, range, callback);
         } else {
-            self.reads.read(self.inode, range, None, callback);
+            self.reads.read(self.inode, range, callback);
         }
     }
 
