@@ -16,6 +16,8 @@ from .errors import VeloError
 # The modules lack these constants on some builds of Python.
 _F_GET_SEALS = 1034
 _MADV_POPULATE_READ = 22
+# Other threads cannot run during one call.
+_STEP_BYTES = 8 << 20
 
 
 def may_have_holes(descriptor: int, is_complete: bool) -> bool:
@@ -36,10 +38,12 @@ def fill(memory: memoryview, start: int, end: int) -> None:
         return
     before = len(mapping) - len(memory)
     first = (before + start) // mmap.PAGESIZE * mmap.PAGESIZE
+    last = min(before + end, len(mapping))
     try:
-        mapping.madvise(_MADV_POPULATE_READ, first, before + end - first)
+        for at in range(first, last, _STEP_BYTES):
+            mapping.madvise(_MADV_POPULATE_READ, at, min(_STEP_BYTES, last - at))
     except OSError as error:
         # Linux before 5.14 does not know the advice.
         if error.errno != errno.EINVAL:
-            message = "the tmpfs of the memory tier has no room for the zeros of a file: free space there, or enlarge it"
+            message = "the tmpfs that holds a file has no room for its zeros: free space there, or enlarge it"
             raise VeloError(message, "full") from error
