@@ -64,7 +64,7 @@ fn run_role(role: &[String]) {
     assert!(counters.rx_datagrams <= statistics.rx_frames, "{counters:?} {statistics:?}");
     assert_eq!(counters.rx_dropped + counters.tx_dropped, 0, "{counters:?}");
     assert_eq!(counters.calls, 0);
-    support::end(&other[0]);
+    support::end(&other[0], device, port);
 }
 
 /// Runs both ends in a network namespace, whose interfaces `prepare` creates.
@@ -138,8 +138,7 @@ fn memif_with_a_queue_for_each_worker() {
             let workers: Vec<_> = ports.into_iter().map(worker).collect();
             workers.into_iter().map(|worker| worker.join().expect("a worker that ends well")).collect()
         });
-        support::end(&other[0]);
-        drop(ports);
+        support::end(&other[0], device, ports);
         return;
     }
     if dpdk_available("frames over two queues of a memif") {

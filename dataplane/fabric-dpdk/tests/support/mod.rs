@@ -93,17 +93,29 @@ impl Peer {
     }
 }
 
-/// Kills the process at the other end of a device. Call this after the last poll and before exiting, because
-/// a process may crash if its memif peer exits during a poll.
-pub fn end(number: &str) {
-    let number = number.parse().expect("a process's number");
+/// Kills the process at the other end of a device, and closes this end. Call this after the last poll.
+///
+/// DPDK's memif driver handles the loss of its peer on another thread, and crashes if the port is polled or closed
+/// meanwhile. So that peer is frozen while this end closes.
+pub fn end<P>(number: &str, device: &str, ports: P) {
+    if device.starts_with("memif") {
+        signal_and_wait(number, libc::SIGSTOP, &[") T ", ") t "]);
+        drop(ports);
+    }
+    signal_and_wait(number, libc::SIGKILL, &[") Z "]);
+}
+
+/// Signals a process, and waits until each of its threads has ended or is in one of `states`.
+fn signal_and_wait(number: &str, signal: libc::c_int, states: &[&str]) {
     // SAFETY: sends a signal, to a process of this test that its parent has not waited for yet.
-    unsafe { libc::kill(number, libc::SIGKILL) };
+    unsafe { libc::kill(number.parse().expect("a process's number"), signal) };
     let started = Instant::now();
-    let gone =
-        || fs::read_to_string(format!("/proc/{number}/stat")).map_or(true, |stat| stat.contains(") Z "));
-    while !gone() {
-        assert!(started.elapsed() < TIMEOUT, "process {number} cannot be killed");
+    let has_arrived = |thread: fs::DirEntry| {
+        let stat = fs::read_to_string(thread.path().join("stat"));
+        stat.map_or(true, |stat| states.iter().any(|state| stat.contains(state)))
+    };
+    while !fs::read_dir(format!("/proc/{number}/task")).into_iter().flatten().flatten().all(has_arrived) {
+        assert!(started.elapsed() < TIMEOUT, "process {number} ignores signal {signal}");
         thread::sleep(Duration::from_millis(1));
     }
 }

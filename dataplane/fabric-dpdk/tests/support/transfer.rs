@@ -169,6 +169,6 @@ impl<P: Port> End<P> {
             counters.fabric.payload_bytes_in as f64 / seconds / 1e6,
             counters.segments_lost,
         );
-        end(&other[0]);
+        end(&other[0], &self.name, self.fabric);
     }
 }
