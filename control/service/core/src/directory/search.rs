@@ -145,6 +145,12 @@ impl Search {
         matches!(self.purpose, Purpose::Pull | Purpose::ContinuePull | Purpose::RenewPull)
     }
 
+    /// Whether a member's holding ends the search for its blob. A fetch can start with any pieces. Other callers want a
+    /// complete copy, and the index lists a fetching member at once, but a new holder only after its announcement.
+    fn is_enough(&self, holding: &Holding) -> bool {
+        holding.complete || (self.pulling() && holding.pieces > 0)
+    }
+
     fn limit(&self) -> usize {
         if self.pulling() { MAX_SOURCES } else { MAX_LISTED_HOLDERS }
     }
@@ -180,9 +186,7 @@ impl Search {
                 Some(Outcome::Holdings((node, holdings))) => {
                     for (key, holding) in keys.iter().zip(holdings.iter().flatten()) {
                         match holding {
-                            Some(holding) if holding.complete || holding.pieces > 0 => {
-                                _ = located.insert(*key)
-                            }
+                            Some(holding) if self.is_enough(holding) => _ = located.insert(*key),
                             Some(_) => {}
                             None => _ = self.lacking.insert((node, *key)),
                         }

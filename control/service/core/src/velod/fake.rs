@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PieceSet, Pieces};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PIECE_BYTES, PieceSet, Pieces};
 use velo_socket::{
     BlobStat, Caller, Error, ErrorCode, Ingested, JobId, JobState, JobStatus, Member, Priority, Request,
     Response, Status,
@@ -46,6 +46,8 @@ pub struct State {
     pub metadata: BTreeMap<(String, Vec<u8>), Vec<u8>>,
     /// The store.
     pub blobs: BTreeMap<BlobId, Vec<u8>>,
+    /// The blobs of which the store has only the first of two pieces.
+    pub partial: BTreeSet<BlobId>,
     /// The pins of users.
     pub pins: BTreeSet<ObjectId>,
     /// The pins of policies.
@@ -116,6 +118,18 @@ impl State {
     }
 
     fn stat(&self, blob: &BlobId) -> Option<BlobStat> {
+        if self.partial.contains(blob) {
+            let mut have = PieceSet::new(2);
+            have.insert(0);
+            let size_bytes = Some(2 * PIECE_BYTES);
+            return Some(BlobStat {
+                size_bytes,
+                complete: false,
+                have,
+                pinned: false,
+                stored_bytes: PIECE_BYTES,
+            });
+        }
         let size = self.blobs.get(blob)?.len() as u64;
         Some(BlobStat {
             size_bytes: Some(size),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use velo_core::directory::Purpose;
 use velo_core::transfers::origin::OriginError;
 use velo_core::velod::{Velod, VelodError};
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
@@ -33,7 +34,7 @@ async fn holders_and_other_pullers_become_sources() {
     until("the second job has both sources", || has_both_sources(&nodes[2], second, [0, 1])).await;
     until("the first job has both sources", || has_both_sources(&nodes[1], first, [0, 2])).await;
 
-    let mut responses = nodes[3].services.directory.search(&[root.blob], velo_core::directory::Purpose::List);
+    let mut responses = nodes[3].services.directory.search(&[root.blob], Purpose::List);
     let mut actual = Vec::new();
     while let Some((node, holdings)) = responses.recv().await {
         actual.extend(
@@ -45,6 +46,24 @@ async fn holders_and_other_pullers_become_sources() {
         vec![(nodes[0].id(), true, false), (nodes[1].id(), false, true), (nodes[2].id(), false, true)];
     expected.sort();
     assert_eq!(actual, expected);
+}
+
+#[tokio::test]
+async fn a_fetching_member_does_not_hide_a_holder_that_is_not_announced_yet() {
+    let (nodes, _net) = cluster(3, None).await;
+    let id = nodes[0].velod.state.lock().store(b"weights");
+    nodes[1].velod.state.lock().partial.insert(id);
+    for node in &nodes {
+        node.services.directory.lookup_local(nodes[1].id(), &[velo_peers::directory::Key::of(&id)], true, 1);
+    }
+    for purpose in [Purpose::List, Purpose::Probe] {
+        let mut responses = nodes[2].services.directory.search(&[id], purpose);
+        let mut holders = Vec::new();
+        while let Some((node, holdings)) = responses.recv().await {
+            holders.extend(holdings.into_iter().flatten().flatten().map(|holding| (node, holding.complete)));
+        }
+        assert_eq!(holders, [(nodes[1].id(), false), (nodes[0].id(), true)], "{purpose:?}");
+    }
 }
 
 #[tokio::test]
@@ -69,7 +88,7 @@ async fn a_listing_waits_for_a_slow_holder_unless_it_is_down() {
     tokio::time::pause();
     let services = &nodes[1].services;
     services.cluster.roster().set_liveness(nodes[0].id(), Liveness::Alive);
-    let mut responses = services.directory.search(&[id], velo_core::directory::Purpose::List);
+    let mut responses = services.directory.search(&[id], Purpose::List);
     let (_, holdings) = responses.recv().await.expect("the holder is asked");
     assert!(holdings.expect("a response")[0].is_some());
     services.cluster.roster().set_liveness(nodes[0].id(), Liveness::Down);
