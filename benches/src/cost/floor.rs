@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
 use anyhow::{Context as _, anyhow};
-use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use velo_fabric::cipher::{Algorithm, Key, TAG_BYTES};
 use velo_fabric::pool::{Pool, PoolOptions};
 
 use crate::timing::{median, thread_seconds};
@@ -74,13 +74,12 @@ fn cost_of(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
 }
 
 fn cipher() -> anyhow::Result<f64> {
-    let key = LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &[7; 16])?);
-    let mut record = vec![1; RECORD_BYTES];
+    let key = Key::new(Algorithm::Aes128Gcm, &[7; 16]).context("a key")?;
+    let mut record = vec![1; RECORD_BYTES + TAG_BYTES];
     cost_of(|| {
         for _ in 0..BYTES as usize / RECORD_BYTES {
             // Nothing is sent, so the nonce may repeat.
-            let nonce = Nonce::assume_unique_for_key([0; 12]);
-            let _ = black_box(key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut record)?);
+            key.seal([0; 12], &[], black_box(&mut record));
         }
         Ok(())
     })

@@ -11,6 +11,7 @@
 #![deny(unsafe_code)]
 
 mod bits;
+pub mod cipher;
 mod counters;
 mod fabric;
 mod int_map;

@@ -331,7 +331,7 @@ impl Path {
                 let is_in_place = place.is_some();
                 let opened = match place {
                     Some(place) => tls.opener.open_into(&header, record, place)?,
-                    None => tls.opener.open(&header, record, 0)?,
+                    None => tls.opener.open(&header, record)?,
                 };
                 match opened {
                     // The content type has taken the last byte, so the payload is not complete yet.

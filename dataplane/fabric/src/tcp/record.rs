@@ -31,15 +31,15 @@
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 
-use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf;
 use rustls::ConnectionTrafficSecrets;
 
 use super::tls::{DirectionKeys, TlsError};
 use crate::ProtocolError;
+pub(super) use crate::cipher::TAG_BYTES;
+use crate::cipher::{self, Algorithm, Key};
 
 pub(super) const HEADER_BYTES: usize = 5;
-pub(super) const TAG_BYTES: usize = 16;
 /// Maximum plaintext of a record.
 pub(super) const MAX_PLAINTEXT_BYTES: usize = 1 << 14;
 /// Overhead of a record.
@@ -61,8 +61,8 @@ pub(super) const CLOSE_NOTIFY: [u8; 2] = [1, 0];
 
 /// The keys of one direction.
 struct Generation {
-    algorithm: &'static aead::Algorithm,
-    key: LessSafeKey,
+    algorithm: Algorithm,
+    key: Key,
     iv: [u8; 12],
     sequence: u64,
     /// The secret from which the next generation is derived.
@@ -72,25 +72,21 @@ struct Generation {
 impl Generation {
     fn new(keys: &DirectionKeys) -> Result<Self, TlsError> {
         let (algorithm, key, iv) = match &keys.secrets {
-            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
-            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
-            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&aead::CHACHA20_POLY1305, key, iv),
+            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (Algorithm::Aes128Gcm, key, iv),
+            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (Algorithm::Aes256Gcm, key, iv),
+            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (Algorithm::ChaCha20Poly1305, key, iv),
             _ => return Err(TlsError::Suite),
         };
-        let key = UnboundKey::new(algorithm, key.as_ref()).map_err(|_| TlsError::Suite)?;
+        let key = Key::new(algorithm, key.as_ref()).ok_or(TlsError::Suite)?;
         let iv = iv.as_ref().try_into().map_err(|_| TlsError::Suite)?;
         let sequence = keys.sequence;
         let update_secret = keys.update_secret;
-        Ok(Self { algorithm, key: LessSafeKey::new(key), iv, sequence, update_secret })
+        Ok(Self { algorithm, key, iv, sequence, update_secret })
     }
 
-    fn next_nonce(&mut self) -> Nonce {
-        let mut nonce = self.iv;
-        for (byte, sequence) in nonce[4..].iter_mut().zip(self.sequence.to_be_bytes()) {
-            *byte ^= sequence;
-        }
+    fn next_nonce(&mut self) -> [u8; 12] {
         self.sequence += 1;
-        Nonce::assume_unique_for_key(nonce)
+        cipher::nonce(self.iv, self.sequence - 1)
     }
 
     fn update(&mut self) {
@@ -98,11 +94,10 @@ impl Generation {
         expand_label(&self.update_secret, b"traffic upd", &mut secret);
         self.update_secret = secret;
         let mut key = [0; 32];
-        let key = &mut key[..self.algorithm.key_len()];
+        let key = &mut key[..self.algorithm.key_bytes()];
         expand_label(&secret, b"key", key);
         expand_label(&secret, b"iv", &mut self.iv);
-        let key = UnboundKey::new(self.algorithm, key).expect("the key length matches the algorithm");
-        self.key = LessSafeKey::new(key);
+        self.key = Key::new(self.algorithm, key).expect("the key length matches the algorithm");
         self.sequence = 0;
     }
 }
@@ -140,29 +135,18 @@ impl Sealer {
         self.seal_as(APPLICATION_DATA, record, len)
     }
 
-    /// Like [`Self::seal`], but reads the content from elsewhere, which saves copying it.
+    /// Like [`Self::seal`], but reads the content from elsewhere.
     pub(super) fn seal_from(&mut self, content: &[u8], record: &mut [u8]) -> usize {
         let header = header_for(content.len());
         let (head, body) = record[..content.len() + OVERHEAD_BYTES].split_at_mut(HEADER_BYTES);
         head.copy_from_slice(&header);
-        let (sealed, kind_and_tag) = body.split_at_mut(content.len());
         let nonce = self.generation.next_nonce();
-        self.generation
-            .key
-            .seal_out_of_place_scatter(
-                nonce,
-                Aad::from(header),
-                content,
-                sealed,
-                &[APPLICATION_DATA],
-                kind_and_tag,
-            )
-            .expect("a record is within the AEAD input limit");
+        self.generation.key.seal_from(nonce, &header, (content, &[APPLICATION_DATA]), body);
         content.len() + OVERHEAD_BYTES
     }
 
     /// Seals `len` bytes of a file as consecutive records, and returns their length. One call reads them all into their
-    /// records. A mapping would save that copy, but a file that is cut short or a failing disk would raise `SIGBUS`.
+    /// records. A mapping would save that copy, but the worker would wait for the disk in each page fault.
     pub(super) fn seal_file(
         &mut self,
         file: &File,
@@ -222,14 +206,8 @@ impl Sealer {
         let body = len + 1 + TAG_BYTES;
         record[..HEADER_BYTES].copy_from_slice(&header);
         record[HEADER_BYTES + len] = kind;
-        let (sealed, tag_space) = record[HEADER_BYTES..HEADER_BYTES + body].split_at_mut(len + 1);
         let nonce = self.generation.next_nonce();
-        let tag = self
-            .generation
-            .key
-            .seal_in_place_separate_tag(nonce, Aad::from(header), sealed)
-            .expect("a record is within the AEAD input limit");
-        tag_space.copy_from_slice(tag.as_ref());
+        self.generation.key.seal(nonce, &header, &mut record[HEADER_BYTES..HEADER_BYTES + body]);
         HEADER_BYTES + body
     }
 }
@@ -274,16 +252,15 @@ impl Opener {
         Ok(Self { generation: Generation::new(keys)? })
     }
 
-    /// Decrypts the record body at `buffer[from..]`, and moves its content to the start of `buffer`.
+    /// Decrypts a record body in place.
     pub(super) fn open(
         &mut self,
         header: &[u8; HEADER_BYTES],
-        buffer: &mut [u8],
-        from: usize,
+        body: &mut [u8],
     ) -> Result<Opened, ProtocolError> {
         let nonce = self.next_nonce()?;
-        let plain = self.generation.key.open_within(nonce, Aad::from(header), buffer, from..);
-        self.interpret(plain.map_err(|_| DECRYPTION_FAILED)?)
+        let plain = self.generation.key.open(nonce, header, body);
+        self.interpret(plain.ok_or(DECRYPTION_FAILED)?)
     }
 
     /// Decrypts a record body into `plain`, which is as long as the body without its tag.
@@ -294,13 +271,11 @@ impl Opener {
         plain: &mut [u8],
     ) -> Result<Opened, ProtocolError> {
         let nonce = self.next_nonce()?;
-        let (sealed, tag) = body.split_at(plain.len());
-        let opened = self.generation.key.open_separate_gather(nonce, Aad::from(header), sealed, tag, plain);
-        opened.map_err(|_| DECRYPTION_FAILED)?;
-        self.interpret(plain)
+        let plain = self.generation.key.open_into(nonce, header, body, plain);
+        self.interpret(plain.ok_or(DECRYPTION_FAILED)?)
     }
 
-    fn next_nonce(&mut self) -> Result<Nonce, ProtocolError> {
+    fn next_nonce(&mut self) -> Result<[u8; 12], ProtocolError> {
         if self.generation.sequence > RECORDS_PER_KEY {
             return Err(ProtocolError::Record("record limit exceeded without KeyUpdate"));
         }
@@ -354,9 +329,8 @@ mod tests {
     fn open(opener: &mut Opener, record: &[u8]) -> Result<(Opened, Vec<u8>), ProtocolError> {
         let header = record.first_chunk().unwrap();
         assert_eq!(body_bytes(header), Ok(record.len() - HEADER_BYTES));
-        // Decryption must shift the content to the start of the buffer.
-        let mut buffer = [&[0xcc; 7], &record[HEADER_BYTES..]].concat();
-        let opened = opener.open(header, &mut buffer, 7)?;
+        let mut buffer = record[HEADER_BYTES..].to_vec();
+        let opened = opener.open(header, &mut buffer)?;
         let len = if let Opened::Data(len) = opened { len } else { 0 };
         buffer.truncate(len);
         Ok((opened, buffer))
@@ -407,7 +381,7 @@ mod tests {
             let mut bad = record.clone();
             bad[at] ^= 0x40;
             let header = bad.first_chunk().unwrap();
-            let opened = Opener::new(&keys(0)).unwrap().open(header, &mut bad[HEADER_BYTES..].to_vec(), 0);
+            let opened = Opener::new(&keys(0)).unwrap().open(header, &mut bad[HEADER_BYTES..].to_vec());
             assert!(opened.is_err(), "byte {at}");
         }
     }

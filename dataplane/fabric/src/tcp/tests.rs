@@ -96,7 +96,7 @@ fn open(opener: &mut Opener, mut records: &[u8]) -> Result<Vec<u8>, ProtocolErro
     let mut content = Vec::new();
     while let Some((header, rest)) = records.split_first_chunk() {
         let mut body = rest[..body_bytes(header)?].to_vec();
-        if let Opened::Data(len) = opener.open(header, &mut body, 0)? {
+        if let Opened::Data(len) = opener.open(header, &mut body)? {
             content.extend(&body[..len]);
         }
         records = &rest[body.len()..];
@@ -205,7 +205,7 @@ fn close_notify_is_distinguished_from_truncation() {
         peer.send_close_notify();
         let mut record = rustls_send(&mut peer, b"");
         let (header, body) = record.split_first_chunk_mut().unwrap();
-        assert_eq!(opener.open(header, body, 0), Ok(Opened::Closed));
+        assert_eq!(opener.open(header, body), Ok(Opened::Closed));
     }
 }
 

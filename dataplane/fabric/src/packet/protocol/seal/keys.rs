@@ -12,11 +12,11 @@
 //! Key material is expanded from that secret with the labels `velo packet key`, `… iv`, `… mac` and
 //! `… token`. The label `… update` gives the secret of the next generation.
 
-use aws_lc_rs::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
 use subtle::ConstantTimeEq;
 
 use super::DirectionKeys;
+use crate::cipher::{Algorithm, Key, nonce};
 use crate::packet::protocol::frame::TAG_BYTES;
 
 /// The secret of a path, known to its two ends: exported from their session.
@@ -144,23 +144,23 @@ pub(super) struct Generation {
     index: u64,
     cipher: Cipher,
     secret: Prk,
-    key: LessSafeKey,
+    key: Key,
     iv: [u8; 12],
 }
 
 impl Generation {
     fn new(cipher: Cipher, index: u64, secret: Prk) -> Self {
         let algorithm = match cipher {
-            Cipher::Aes128Gcm => &AES_128_GCM,
-            Cipher::ChaCha20Poly1305 => &CHACHA20_POLY1305,
+            Cipher::Aes128Gcm => Algorithm::Aes128Gcm,
+            Cipher::ChaCha20Poly1305 => Algorithm::ChaCha20Poly1305,
         };
         let mut key = [0; 32];
         let mut iv = [0; 12];
-        let key = &mut key[..algorithm.key_len()];
+        let key = &mut key[..algorithm.key_bytes()];
         hkdf_expand(&secret, &[b"velo packet key"], key);
         hkdf_expand(&secret, &[b"velo packet iv"], &mut iv);
-        let key = UnboundKey::new(algorithm, key).expect("the key has the algorithm's length");
-        Self { index, cipher, secret, key: LessSafeKey::new(key), iv }
+        let key = Key::new(algorithm, key).expect("the key has the algorithm's length");
+        Self { index, cipher, secret, key, iv }
     }
 
     /// Derives the next generation. The derivation is one-way.
@@ -178,33 +178,16 @@ impl Generation {
         self.index & 1 == 1
     }
 
-    /// Returns the IV XORed with the big-endian packet number, as in TLS 1.3 (RFC 8446, 5.3).
-    fn nonce(&self, number: u64) -> Nonce {
-        let mut nonce = self.iv;
-        for (byte, number) in nonce[4..].iter_mut().zip(number.to_be_bytes()) {
-            *byte ^= number;
-        }
-        Nonce::assume_unique_for_key(nonce)
-    }
-
     /// Encrypts `frame` in place after its first `clear` bytes, and writes the tag to its end.
     pub(super) fn seal(&self, number: u64, frame: &mut [u8], clear: usize) {
         let (clear, rest) = frame.split_at_mut(clear);
-        let (text, tag) = rest.split_at_mut(rest.len() - TAG_BYTES);
-        let sealed = self
-            .key
-            .seal_in_place_separate_tag(self.nonce(number), Aad::from(&*clear), text)
-            .expect("a datagram is within the AEAD input limit");
-        tag.copy_from_slice(sealed.as_ref());
+        self.key.seal(nonce(self.iv, number), clear, rest);
     }
 
-    /// Like [`seal`](Self::seal), but takes the plaintext from `payload`, which saves a copy.
+    /// Like [`seal`](Self::seal), but takes the plaintext from `payload`.
     pub(super) fn seal_from(&self, number: u64, frame: &mut [u8], clear: usize, payload: &[u8]) {
         let (clear, rest) = frame.split_at_mut(clear);
-        let (text, tag) = rest.split_at_mut(payload.len());
-        self.key
-            .seal_out_of_place_scatter(self.nonce(number), Aad::from(&*clear), payload, text, &[], tag)
-            .expect("the frame has the length of its header, payload and tag");
+        self.key.seal_from(nonce(self.iv, number), clear, (payload, &[]), rest);
     }
 
     /// Like [`open`](Self::open), but writes the plaintext to `to`, and returns only the clear part. If
@@ -217,8 +200,7 @@ impl Generation {
         to: &mut [u8],
     ) -> Option<&'a [u8]> {
         let (clear, rest) = frame.split_at(clear);
-        let (text, tag) = rest.split_at(rest.len() - TAG_BYTES);
-        self.key.open_separate_gather(self.nonce(number), Aad::from(clear), text, tag, to).ok()?;
+        self.key.open_into(nonce(self.iv, number), clear, rest, to)?;
         Some(clear)
     }
 
@@ -231,7 +213,7 @@ impl Generation {
         clear: usize,
     ) -> Option<(&'a [u8], &'a [u8])> {
         let (clear, rest) = frame.split_at_mut(clear);
-        let text = self.key.open_in_place(self.nonce(number), Aad::from(&*clear), rest).ok()?;
+        let text = self.key.open(nonce(self.iv, number), clear, rest)?;
         Some((clear, text))
     }
 }
