@@ -153,7 +153,7 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
         std::fs::remove_file(&dest).expect("the file exists");
     };
     let node = &mut cluster.nodes[1];
-    for _ in 0..40 {
+    for _ in 0..100 {
         if node.counter("calibration_udp_bytes_per_second") == 0 {
             get(node);
         }

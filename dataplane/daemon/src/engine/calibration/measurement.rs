@@ -13,6 +13,8 @@ use velo_object::PIECE_BYTES;
 
 /// Bytes that a node receives before it measures. A node with few transfers has nothing to gain.
 const WARMUP_BYTES: u64 = 256 << 20;
+/// Time that it receives before. The first pair then costs even a node's first transfer only a few per cent.
+const WARMUP_US: u64 = 5_000_000;
 /// Time after a switch for the reads on the previous fabric to finish.
 const SETTLE_US: u64 = 250_000;
 /// Minimum duration and volume of a slice.
@@ -57,6 +59,9 @@ pub(super) enum Calibration {
 #[derive(Debug, Default)]
 pub(super) struct Trial {
     received_bytes: u64,
+    /// The time of the ticks that ended with outstanding reads.
+    busy_us: u64,
+    last_tick_us: Option<u64>,
     /// The value of `received_bytes` at which the next pair may start.
     resume_at_bytes: u64,
     /// The rates of the slices so far: UDP, TCP, UDP and so on.
@@ -112,7 +117,13 @@ impl Calibration {
     /// Called several times a second. `busy`: reads are outstanding. Returns the result once.
     pub(super) fn tick(&mut self, now: u64, busy: bool) -> Option<Rates> {
         let Self::Measuring(trial) = self else { return None };
-        if !busy || trial.received_bytes < WARMUP_BYTES.max(trial.resume_at_bytes) {
+        let previous = trial.last_tick_us.replace(now);
+        trial.busy_us +=
+            previous.filter(|_| busy).map_or(0, |previous| now.saturating_sub(previous).min(SLICE_US));
+        if !busy
+            || trial.busy_us < WARMUP_US
+            || trial.received_bytes < WARMUP_BYTES.max(trial.resume_at_bytes)
+        {
             if let Some(slice) = &mut trial.slice {
                 slice.last_arrival_us = None;
             }
@@ -201,7 +212,7 @@ mod tests {
     fn pauses_and_brief_slowdowns_do_not_affect_the_result() {
         let paused = run(|tick, fabric| (fabric, if tick % 3 == 0 { 0 } else { 1000 }));
         assert!(matches!(paused, Calibration::Done(Rates { udp: 1_000_000_000, tcp: 1_000_000_000 })));
-        let disturbed = run(|tick, fabric| steady(if tick < 10 { 500 } else { 1500 }, 1000)(tick, fabric));
+        let disturbed = run(|tick, fabric| steady(if tick < 60 { 500 } else { 1500 }, 1000)(tick, fabric));
         assert!(matches!(disturbed, Calibration::Done(rates) if rates.preferred_fabric() == Fabric::Udp));
     }
 
@@ -225,13 +236,13 @@ mod tests {
     }
 
     #[test]
-    fn a_slower_udp_costs_the_first_transfer_little() {
-        let first_four_seconds = std::cell::Cell::new(0);
+    fn a_slower_udp_costs_a_first_transfer_of_any_length_little() {
+        let received = std::cell::Cell::new(0);
         run(|tick, fabric| {
             let (fabric, rate) = steady(600, 1000)(tick, fabric);
-            first_four_seconds.update(|sum| sum + if tick <= 40 { rate } else { 0 });
+            received.update(|sum| sum + rate);
+            assert!(received.get() / tick > 950, "{received:?} after {tick} ticks");
             (fabric, rate)
         });
-        assert!(first_four_seconds.get() / 40 > 930, "{first_four_seconds:?}");
     }
 }
