@@ -15,6 +15,8 @@
 #![deny(unsafe_code)]
 
 mod body_cache;
+#[allow(unsafe_code)]
+mod bus_error;
 pub mod cores;
 mod direct;
 pub mod disk;

@@ -5,7 +5,7 @@
 //! transfer cannot overwrite verified bytes.
 //!
 //! Pages are allocated before their first use, as huge pages if the kernel has any. Small pages cost five times as
-//! much. Allocating in advance also turns a full file system into an error, where an access would raise `SIGBUS`.
+//! much. Allocating in advance also turns a full file system into an error that names it.
 
 use std::fs::File;
 use std::io;
@@ -30,7 +30,7 @@ const CLAIMED: u8 = 1;
 const SEALED: u8 = 2;
 const PAGE: usize = HUGE_PAGE_BYTES as usize;
 
-/// A shared mapping of a whole file. Nobody else may shorten the file, or write to a piece that is claimed or sealed.
+/// A shared mapping of a whole file. Nobody else may write to a piece that is claimed or sealed.
 #[derive(Debug)]
 pub struct MappedFile {
     file: File,
@@ -102,6 +102,17 @@ impl MappedFile {
         self.mapping.address_of(offset_bytes)
     }
 
+    /// Fails if bytes that were written to a place may not have reached the file.
+    ///
+    /// # Errors
+    /// If another program has cut the file, or has removed its pages.
+    pub fn check_intact(&self) -> io::Result<()> {
+        match self.mapping.has_failed() {
+            true => Err(io::Error::other("another program has cut the file in the memory tier")),
+            false => Ok(()),
+        }
+    }
+
     /// Claims a missing piece. Returns `None` if it is claimed or sealed.
     pub fn claim(self: &Arc<Self>, index: u64) -> Option<Place> {
         let state = self.states.get(index as usize).filter(|_| self.is_writable)?;
@@ -112,7 +123,7 @@ impl MappedFile {
     /// Seals a piece with verified bytes, or with zeros if there are none. Bytes in a [`Place`] are not copied.
     ///
     /// # Errors
-    /// If no memory is available, or if a device has never given up a piece.
+    /// If no memory is available, if a device has never given up a piece, and those of [`Self::check_intact`].
     ///
     /// # Panics
     /// If the piece does not exist or has another length.
@@ -120,6 +131,7 @@ impl MappedFile {
         let state = &self.states[index as usize];
         let range = self.pieces.range(index);
         if bytes.is_some_and(|bytes| bytes.as_ptr() == self.address_of(range.start)) {
+            self.check_intact()?;
             let was_sealed = state.swap(SEALED, AcqRel) == SEALED;
             return Ok(if was_sealed { Stored::Duplicate } else { Stored::InPlace });
         }
@@ -147,6 +159,7 @@ impl MappedFile {
                 }
             }
         }
+        self.check_intact()?;
         state.store(SEALED, Release);
         Ok(Stored::Copied)
     }
@@ -156,6 +169,7 @@ impl MappedFile {
         let is_sealed = |index: u64| self.states[index as usize].load(Acquire) == SEALED;
         let is_readable = range.start < range.end
             && range.end <= self.size_bytes()
+            && !self.mapping.has_failed()
             && self.pieces.covering(range.clone()).all(is_sealed)
             && self.allocate(range.clone()).is_ok();
         is_readable.then(|| MappedRange { file: self.clone(), range })
@@ -354,6 +368,26 @@ mod tests {
         let mut content = vec![1; 3 * PIECE + 5];
         mapped.file().read_exact_at(&mut content, 0).expect("readable");
         assert!(content == [vec![5; PIECE], vec![0; 2 * PIECE], vec![5; 5]].concat());
+    }
+
+    #[test]
+    fn a_file_that_is_cut_gives_errors_and_no_signal() {
+        let [written, read, other] = [(); 3].map(|()| empty(2 * PIECE_BYTES));
+        let mut place = written.claim(1).expect("missing");
+        place.allocate().expect("memory");
+        written.file().set_len(5).expect("cut");
+        place.as_mut().fill(7);
+        assert!(written.store(1, Some(place.as_ref())).is_err());
+
+        read.store(0, Some(&vec![7; PIECE])).expect("stored");
+        let range = read.range(0..PIECE_BYTES).expect("sealed");
+        read.file().set_len(0).expect("cut");
+        assert!(range.as_ref().iter().all(|byte| *byte == 0) && read.range(0..1).is_none());
+
+        drop((place, written));
+        for mapped in [other, empty(PIECE_BYTES)] {
+            assert_eq!(mapped.store(0, Some(&vec![7; PIECE])).expect("no error"), Stored::Copied);
+        }
     }
 
     #[test]

@@ -6,20 +6,22 @@ use std::ptr;
 
 use rustix::mm::{self, Advice, MapFlags, ProtFlags};
 
+use crate::bus_error::Guard;
 use crate::memory::HUGE_PAGE_BYTES;
 
 const PAGE: usize = HUGE_PAGE_BYTES as usize;
 /// `MADV_COLLAPSE`, which `libc` does not have for all systems.
 const COLLAPSE: libc::c_int = 25;
 
-/// Owns the address range. Its methods leave each access to the kernel, so a file that is cut short raises no signal. An
-/// access through [`Self::address_of`] does, and is therefore only for files of the memory tier.
+/// Owns the address range. Its methods leave each access to the kernel, so a file that is cut short gives an error. After an
+/// access through [`Self::address_of`], the caller must ask [`Self::has_failed`].
 #[derive(Debug)]
 pub(crate) struct Mapping {
     start: *mut core::ffi::c_void,
     len: usize,
     /// The address range that contains the mapping.
     reserved: (*mut core::ffi::c_void, usize),
+    guard: Option<Guard>,
 }
 
 // SAFETY: no method dereferences the pointers.
@@ -37,7 +39,8 @@ impl Mapping {
         let reserved =
             unsafe { mm::mmap_anonymous(ptr::null_mut(), reserved_bytes, ProtFlags::empty(), flags)? };
         let start = reserved.map_addr(|address| address.next_multiple_of(PAGE));
-        let mapping = Self { start, len, reserved: (reserved, reserved_bytes) };
+        let guard = Some(Guard::new(start.addr()..start.addr() + len));
+        let mapping = Self { start, len, reserved: (reserved, reserved_bytes), guard };
         // SAFETY: `MAP_FIXED` replaces only a part of the reserved range. The advice changes no content.
         unsafe {
             mm::mmap(start, len, access, MapFlags::SHARED | MapFlags::FIXED, file, 0)?;
@@ -51,6 +54,11 @@ impl Mapping {
 
     pub(crate) fn address_of(&self, offset_bytes: u64) -> *mut u8 {
         self.start.cast::<u8>().wrapping_add(offset_bytes as usize)
+    }
+
+    /// Whether an access has found no page, so that the mapping no longer shows the file.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.guard.as_ref().is_some_and(Guard::has_failed)
     }
 
     fn contains(&self, offset_bytes: u64, len: usize) -> bool {
@@ -90,6 +98,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
+        self.guard = None;
         // SAFETY: `new` has mapped this range, and every view of it keeps its owner alive.
         let _ = unsafe { mm::munmap(self.reserved.0, self.reserved.1) };
     }

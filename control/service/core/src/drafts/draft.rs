@@ -271,6 +271,7 @@ impl Draft {
     /// It runs on the thread that has received the piece, whose cache still has the bytes.
     fn keep_in_place(&self, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
         let value = chaining_value(index, bytes);
+        self.places.iter().try_for_each(Places::check_intact).map_err(file_error)?;
         self.set_value(index, value)?;
         let has_ended = self.has_ended.read();
         if !*has_ended && !self.has(index) {

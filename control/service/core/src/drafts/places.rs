@@ -35,6 +35,11 @@ impl Places {
         let _ = self.file.allocate(pieces.start * PIECE_BYTES..pieces.end * PIECE_BYTES);
     }
 
+    /// See [`MappedFile::check_intact`].
+    pub(super) fn check_intact(&self) -> std::io::Result<()> {
+        self.file.check_intact()
+    }
+
     /// Takes pieces out of this process's resident set. Their content stays.
     pub(super) fn unmap(&self, pieces: Range<u64>) {
         self.file.unmap_pages(pieces.start * PIECE_BYTES..pieces.end * PIECE_BYTES);
