@@ -1,4 +1,4 @@
-//! Several processes map a file that is still arriving, as the ranks of an engine do.
+//! The page cache of a file that is still arriving, and the processes that map it, as the ranks of an engine do.
 
 use std::fs::{self, File};
 use std::process::Command;
@@ -53,5 +53,49 @@ fn a_new_mapping_does_not_wait_for_the_pages_of_another() {
 
     kill_process(source, Signal::CONT).expect("it runs");
     assert!(reader.wait().expect("a child").success());
+    stop(pid, &mount_point);
+}
+
+/// Compares a file with another, by reads or through a mapping. Prints the MiB that the first has in the page cache.
+const READ: &str = "
+import ctypes, mmap, sys, time
+with open(sys.argv[1], 'rb', buffering=0) as file, open(sys.argv[2], 'rb') as source:
+    reader = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) if sys.argv[3] == 'mapped' else file
+    while expected := source.read(1 << 20):
+        assert reader.read(1 << 20) == expected
+    CACHESTAT, pages = 451, (ctypes.c_uint64 * 5)()
+    for _ in range(1000 if reader is file else 10):
+        time.sleep(0.02)
+        assert ctypes.CDLL(None).syscall(CACHESTAT, file.fileno(), (ctypes.c_uint64 * 2)(), pages, 0) == 0
+        if pages[0] >> 8 <= 20:
+            break
+    print(pages[0] >> 8, end='')
+";
+
+#[test]
+fn an_arriving_file_is_cached_once_unless_it_is_mapped() {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let version = Vec::from_iter(release.split('.').take(2).filter_map(|part| part.parse::<u32>().ok()));
+    if version < vec![6, 9] || !has_program("python3") {
+        return skip("velo mount: the test of the page cache needs Linux 6.9 and python3");
+    }
+    if !can_mount() {
+        return;
+    }
+    let (cluster, source, _) = cluster(|dir| {
+        random_file(&dir.join("read"), 1, 48 << 20);
+        random_file(&dir.join("mapped"), 2, 48 << 20);
+    });
+    let mount_point = MountPoint::new(&cluster, "mounted");
+    let Some(pid) = mount(&cluster.nodes[1], &mount_point, &["--lazy", "tree"]) else { return };
+    let [read, mapped] = ["read", "mapped"].map(|name| {
+        let files = [mount_point.0.join(name), source.join(name)];
+        let output =
+            Command::new("python3").args(["-c", READ]).args(files).arg(name).output().expect("python3");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).parse::<u64>().expect("a number")
+    });
+    // The kernel may drop some pages by itself.
+    assert!(read <= 20 && mapped > 20, "{read} and {mapped} MiB");
     stop(pid, &mount_point);
 }

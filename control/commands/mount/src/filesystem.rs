@@ -17,6 +17,7 @@ use fuser::{
 use parking_lot::Mutex;
 use velo_object::PIECE_BYTES;
 
+use crate::drop_behind::DropBehind;
 use crate::handover::KernelInit;
 use crate::listing::{Attributes, Child, Content, Kind, Listing};
 use crate::open_files::{Backing, OpenFiles, SharedOpenTable};
@@ -56,6 +57,7 @@ pub(crate) struct Passthrough {
     unused_backing_ids: Mutex<Vec<u32>>,
     /// Set once the session has started.
     notifier: Arc<OnceLock<Notifier>>,
+    drop_behind: Arc<DropBehind>,
 }
 
 /// A stored file that is registered with the kernel for passthrough.
@@ -174,13 +176,15 @@ impl Passthrough {
             None => (SharedOpenTable::new()?, OpenFiles::default()),
         };
         let opens = Mutex::new(opens);
+        let notifier = Arc::default();
         Ok(Self {
             depth,
             enabled: AtomicBool::new(false),
             opens,
             open_table,
             unused_backing_ids: Mutex::default(),
-            notifier: Arc::default(),
+            drop_behind: DropBehind::new(Arc::clone(&notifier)),
+            notifier,
         })
     }
 
@@ -208,7 +212,13 @@ impl Passthrough {
     }
 
     /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it.
-    fn reply_open(&self, inode: u64, stored: Option<Arc<File>>, keep_cache: bool, reply: ReplyOpen) {
+    fn reply_open(
+        &self,
+        (inode, is_large): (u64, bool),
+        stored: Option<Arc<File>>,
+        keep_cache: bool,
+        reply: ReplyOpen,
+    ) {
         #[allow(unsafe_code)]
         let wrap = |number| {
             // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
@@ -246,6 +256,11 @@ impl Passthrough {
             self.open_table.record_open(inode, count, backing.as_ref().map(|backing| backing.raw_id))
         {
             tracing::warn!(%error, "cannot record an open file for the successor process");
+        }
+        if count == 1 && backing.is_none() && is_large && self.enabled.load(Ordering::Relaxed) {
+            self.drop_behind.follow(inode);
+        } else {
+            self.drop_behind.forget(inode);
         }
         match backing {
             Some(backing) => reply.opened_passthrough(FileHandle(0), FopenFlags::empty(), &backing.id),
@@ -323,14 +338,15 @@ impl Filesystem for TreeFilesystem {
             Some(Content::Packed { pack, .. }) => (pack, false),
             None => return reply.error(Errno::EISDIR),
         };
+        let is_large = wants_passthrough && stored.size_bytes >= INVALIDATE_BYTES;
         self.reads.open(inode.0, stored, wants_passthrough, move |file, keep_cache| {
-            passthrough.reply_open(inode.0, file, keep_cache, reply);
+            passthrough.reply_open((inode.0, is_large), file, keep_cache, reply);
         });
     }
 
     fn read(
         &self,
-        _: &Request,
+        request: &Request,
         inode: INodeNo,
         _: FileHandle,
         offset: u64,
@@ -340,7 +356,13 @@ impl Filesystem for TreeFilesystem {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
-        self.reads.read(inode.0, range, Box::new(|bytes| reply_data(bytes, reply)));
+        let drop_behind = Arc::clone(&self.passthrough.drop_behind);
+        let thread = request.pid();
+        let on_read = move |bytes: Option<&[u8]>| {
+            reply_data(bytes, reply);
+            drop_behind.record_reply(inode.0, offset..offset + bytes.map_or(0, <[u8]>::len) as u64, thread);
+        };
+        self.reads.read(inode.0, range, Box::new(on_read));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
@@ -363,6 +385,7 @@ impl Filesystem for TreeFilesystem {
         let mut opens = self.passthrough.opens.lock();
         reply.ok();
         let (open_count, backing) = opens.close(inode.0);
+        self.passthrough.drop_behind.forget(inode.0);
         // The entry was allocated by the open, so this write needs no new memory.
         let _ = self.passthrough.open_table.record_close(inode.0, open_count);
         match backing {

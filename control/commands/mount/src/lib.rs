@@ -34,6 +34,7 @@ mod blobs;
 mod context;
 mod data_source;
 mod demands;
+mod drop_behind;
 mod error;
 mod failures;
 mod filesystem;

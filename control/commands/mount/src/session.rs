@@ -15,6 +15,7 @@ use velo_object::{ObjectId, ObjectKind, TreeError};
 
 use crate::background::Background;
 use crate::data_source::DataSource;
+use crate::drop_behind::READ_AHEAD_KIB;
 use crate::filesystem::{Passthrough, TreeFilesystem};
 use crate::handover::{HandoverState, KernelInit};
 use crate::listing::Listing;
@@ -23,8 +24,6 @@ use crate::reads::Reads;
 use crate::stale::remove_stale;
 use crate::{Control, MountError, Options, RemoteFiles, Subject};
 
-/// Read-ahead size. The default of 128 KiB would cause many small requests.
-const READ_AHEAD_KIB: u64 = 4096;
 /// Minimum and maximum number of FUSE threads.
 const THREADS: [usize; 2] = [2, 8];
 /// Time for which an unmount waits for programs to close their files.
