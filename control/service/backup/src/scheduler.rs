@@ -70,7 +70,7 @@ pub(crate) async fn run(tasks: Arc<Tasks>) {
             let started = Instant::now();
             *queue.lock() = scan(&tasks);
             scanned.notify_one();
-            tokio::time::sleep(SCAN_INTERVAL.max(started.elapsed() * PAUSE_FACTOR)).await;
+            velo_runtime::tick(SCAN_INTERVAL.max(started.elapsed() * PAUSE_FACTOR)).await;
         }
     };
     let starting = async {

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// A wall clock. It may be wrong, and may jump in both directions.
 pub trait Clock: Send + Sync {
@@ -21,9 +21,21 @@ impl Clock for SystemClock {
     }
 }
 
+/// The origin of all periods.
+static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+
 /// Sleeps for about `interval`, until a multiple of it. The periodic checks of all services then share their wake-ups.
 pub async fn tick(interval: Duration) {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     let late_ns = (START.elapsed() + interval / 2).as_nanos() % interval.as_nanos().max(1);
     tokio::time::sleep(interval + interval / 2 - Duration::from_nanos(late_ns as u64)).await;
+}
+
+/// Returns a timer that is due at once, and then at the times of [`tick`]. It suits a `select!` whose other branches
+/// must not postpone it.
+pub fn ticker(interval: Duration) -> Interval {
+    let late = Duration::from_nanos((START.elapsed().as_nanos() % interval.as_nanos().max(1)) as u64);
+    let now = Instant::now();
+    let mut ticker = tokio::time::interval_at(now.checked_sub(late).unwrap_or(now), interval);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticker
 }

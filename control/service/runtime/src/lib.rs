@@ -11,7 +11,7 @@ pub mod scope;
 pub mod supervisor;
 pub mod task;
 
-pub use clock::tick;
+pub use clock::{tick, ticker};
 pub use scope::now_ms;
 pub use supervisor::{spawn_critical, spawn_loop};
 pub use task::{spawn, spawn_blocking, spawn_in, spawn_shared};

@@ -231,6 +231,10 @@ pub struct Machine {
     blocked: HashSet<NodeId>,
     timers: BTreeMap<(Instant, u64), Timer<Peer>>,
     next_timer: u64,
+    /// The timer that spreads updates, while there are none. It would wake an idle node five times a second.
+    resting_gossip: Option<(Instant, Timer<Peer>)>,
+    /// The end of the last suspicion.
+    suspects_until: Option<Instant>,
     evidence: Evidence,
     last_warning: Option<Instant>,
     last_recount: Option<Instant>,
@@ -269,6 +273,8 @@ impl Machine {
             blocked: HashSet::new(),
             timers: BTreeMap::new(),
             next_timer: 0,
+            resting_gossip: None,
+            suspects_until: None,
             evidence: Evidence::default(),
             last_warning: None,
             last_recount: None,
@@ -450,6 +456,11 @@ impl Machine {
         }
     }
 
+    fn add_timer(&mut self, due: Instant, timer: Timer<Peer>) {
+        self.next_timer += 1;
+        self.timers.insert((due, self.next_timer), timer);
+    }
+
     fn run_foca(
         &mut self,
         now: Instant,
@@ -463,8 +474,19 @@ impl Machine {
             tracing::debug!(%error, "gossip: {operation}");
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
-            self.next_timer += 1;
-            self.timers.insert((now + after, self.next_timer), timer);
+            if matches!(timer, Timer::ChangeSuspectToDown { .. }) {
+                self.suspects_until = Some(now + after);
+            }
+            match timer {
+                Timer::PeriodicGossip(_) => self.resting_gossip = Some((now + after, timer)),
+                timer => self.add_timer(now + after, timer),
+            }
+        }
+        // During a suspicion, the frequent timer also shows whether this process is overloaded.
+        let needs_gossip = self.foca.updates_backlog() + self.foca.custom_broadcast_backlog() > 0
+            || self.suspects_until.is_some_and(|until| now < until);
+        if let Some((due, timer)) = self.resting_gossip.take_if(|_| needs_gossip) {
+            self.add_timer(due.max(now), timer);
         }
         while let Some(notification) = self.runtime.to_notify() {
             match notification {

@@ -23,7 +23,7 @@ impl Cluster {
         mut events: mpsc::Receiver<GossipEvent>,
         holdings: mpsc::Sender<HotHoldings>,
     ) {
-        let mut ticker = tokio::time::interval(Duration::from_secs(1));
+        let mut ticker = velo_runtime::ticker(Duration::from_secs(1));
         let mut reconnector = Reconnector::default();
         loop {
             tokio::select! {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::Interval;
 use velo_object::NodeId;
 use velo_peers::membership::{
     Echo, EchoKind, GossipOptions, Keyring, Liveness, NetworkRequest, Outbox, Recipient, RosterEntry,
@@ -72,8 +72,7 @@ fn recipient(entry: &RosterEntry) -> Recipient {
 
 impl Tunnel {
     pub(crate) fn new(peers: Peers, options: &GossipOptions) -> Self {
-        let mut checks = tokio::time::interval(CHECK_INTERVAL);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let checks = velo_runtime::ticker(CHECK_INTERVAL);
         let zone = peers.roster.lock().get(&peers.node).map(|entry| entry.member.record.zone.clone());
         Self {
             peers,

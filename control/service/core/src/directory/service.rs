@@ -116,11 +116,12 @@ impl DirectoryService {
                 }
                 directory.poll_timeout()
             };
-            // Wake up regularly to notice membership changes.
-            let due = due.min(Instant::now() + POLL_INTERVAL).max(Instant::now() + Duration::from_millis(5));
+            let due = due.max(Instant::now() + Duration::from_millis(5));
             tokio::select! {
                 () = tokio::time::sleep(due.saturating_duration_since(Instant::now())) => {}
                 () = self.wakeup.notified() => {}
+                // The members may have changed.
+                () = velo_runtime::tick(POLL_INTERVAL) => {}
             }
         }
     }
@@ -191,7 +192,7 @@ impl DirectoryService {
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "cannot query the store"),
             }
-            tokio::time::sleep(POLL_INTERVAL.max(start.elapsed() * LISTING_PAUSE_FACTOR)).await;
+            velo_runtime::tick(POLL_INTERVAL.max(start.elapsed() * LISTING_PAUSE_FACTOR)).await;
         }
     }
 

@@ -81,7 +81,7 @@ impl Replication {
         let mut last_digest = None;
         let mut missing_before = HashMap::new();
         loop {
-            tokio::time::sleep(PUBLISH_INTERVAL).await;
+            velo_runtime::tick(PUBLISH_INTERVAL).await;
             let digest = Some(self.names.refs().digest(now_ms()));
             if digest == last_digest && missing_before.is_empty() {
                 continue;

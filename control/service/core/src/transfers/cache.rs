@@ -269,7 +269,7 @@ impl Cache {
     pub(crate) async fn check_loop(self: Arc<Self>) {
         loop {
             self.check().await;
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            velo_runtime::tick(CHECK_INTERVAL).await;
         }
     }
 

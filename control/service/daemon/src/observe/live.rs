@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use velo_api::{
     Cause, CauseKind, Link, LiveSnapshot, MemberSummary, PeerState, Problem, Sample, Severity, TierStats,
     Transfer, TransferKind,
@@ -220,8 +220,7 @@ struct PreviousSample {
 impl Live {
     /// Samples for as long as the node runs.
     pub(crate) async fn live_loop(self: Arc<Self>) {
-        let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = velo_runtime::ticker(SAMPLE_INTERVAL);
         let mut last_sample = None;
         let mut peer_rates = PeerRates::default();
         let mut last_tick = Instant::now();
