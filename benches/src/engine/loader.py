@@ -136,6 +136,9 @@ def through_torrent(url: str, options: str, host: int, shared: Path) -> Callable
         for other in range(host):
             torrent.connect_peer(("127.0.0.1", _FIRST_TORRENT_PORT + other))
         wait_until(lambda: torrent.status().is_seeding)
+        # A piece counts once it is hashed, which can be before it is written.
+        torrent.flush_cache()
+        wait_until(lambda: any(isinstance(alert, libtorrent.cache_flushed_alert) for alert in session.pop_alerts()))
 
     return through_files(download if host else seed)
 
