@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use velo_tests::content::{assert_same, random_file, same_file};
-use velo_tests::{Cluster, Node, text, wait_until};
+use velo_tests::{Cluster, Node, Settings, text, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -310,4 +310,27 @@ fn the_remains_of_an_interrupted_get_are_shown_and_pruned() {
     assert_eq!(slow.json(&["du", "model"])["items"][0]["reason"], "partial");
     wait_until("the idle transfer is pruned", || slow.json(&["prune"])["blobs"] == 1);
     assert_eq!(slow.json(&["du"])["reasons"], json!({}));
+}
+
+#[test]
+fn the_versions_of_a_removed_name_give_way_only_under_a_rule() {
+    let settings = Settings { extra: "[store]\ncapacity = \"11MiB\"\n".to_owned(), ..Settings::default() };
+    let cluster = Cluster::start_with(1, &settings);
+    let node = &cluster.nodes[0];
+    node.ok(&["ref", "keep", "ci/", "--versions", "1"]);
+    put(&cluster, node, "other", 0);
+    node.ok(&["ref", "rm", "other"]);
+    for build in 1..=8 {
+        let name = format!("ci/{build}");
+        put(&cluster, node, &name, build);
+        node.ok(&["ref", "rm", &name]);
+    }
+    node.ok(&["prune", "--all"]);
+    node.ok(&["ref", "rollback", "ci/8"]);
+    assert_content(&cluster, node, "ci/8", 8);
+    assert_eq!(owned_versions(node, "other"), [1]);
+
+    node.ok(&["prune", "--old-versions"]);
+    assert!(stored_versions(node, "other").is_empty());
+    assert_eq!(owned_versions(node, "ci/8"), [3]);
 }

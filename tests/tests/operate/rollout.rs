@@ -112,3 +112,26 @@ fn two_names_share_the_pin_of_one_version() {
     node.ok(&["ref", "rm", "stable"]);
     wait_until("the deleted name is released", || policy_pins(node) == [second.as_str()]);
 }
+
+#[test]
+fn a_rollout_adds_to_the_copies_of_its_prefix() {
+    let cluster = Cluster::start_with(3, &settings("train"));
+    let writer = &cluster.nodes[0];
+    writer.ok(&["replicate", "models/", "--copies", "3", "--ack", "2"]);
+    writer.ok(&["replicate", NAME, "--follow", "--nodes", &writer.id()]);
+    for step in 1..=2 {
+        let id = publish(&cluster, step);
+        assert!(
+            cluster.nodes[1..].iter().any(|node| policy_pins(node).contains(&id)),
+            "the write has waited"
+        );
+        wait_until("each node has only this version", || {
+            cluster.nodes.iter().all(|node| policy_pins(node) == [id.as_str()])
+        });
+    }
+    let replaced = writer.run(&["replicate", NAME, "--follow", "--copies", "1"]);
+    assert!(
+        String::from_utf8_lossy(&replaced.stderr).contains("replaces the copies and the --ack of models/*")
+    );
+    wait_until("one copy remains", || cluster.nodes.iter().flat_map(policy_pins).count() == 1);
+}

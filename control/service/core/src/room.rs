@@ -24,8 +24,8 @@ impl Room {
         Ok(store_available_bytes(&self.velod.status().await?))
     }
 
-    /// Releases the versions that rules no longer keep, and then spare copies of kept ones, until a write of this size
-    /// fits. Returns the available bytes.
+    /// Releases the versions that rules no longer keep, then those of removed names, and then spare copies of kept ones,
+    /// until a write of this size fits. Returns the available bytes.
     #[boxed]
     pub async fn make(&self, size_bytes: u64) -> Result<u64, VelodError> {
         let needed_bytes = size_bytes.saturating_add(size_bytes / OVERHEAD_DIVISOR);
@@ -34,6 +34,9 @@ impl Room {
             return Ok(available_bytes);
         }
         self.retention.collector.rules.apply_now().await;
+        if self.available_bytes().await? < needed_bytes {
+            self.retention.collector.rules.end_removed_names().await;
+        }
         self.placer.make_room_for_write(size_bytes, needed_bytes).await?;
         self.available_bytes().await
     }

@@ -61,7 +61,7 @@ pub struct Claim {
 pub struct Backup {
     /// Whether any policy was attempted.
     pub is_used: bool,
-    /// The versions that were reported as saved, and that their names have surely kept since.
+    /// The versions that were reported as saved, and that no rule, removal or purge may have released since.
     pub saved: BTreeSet<(Name, Item)>,
     /// The blobs that a lifecycle rule has deleted.
     pub expired: BTreeSet<velo_object::BlobId>,
@@ -151,9 +151,10 @@ impl Model {
             }
         }
         self.claims.retain(|claim| !self.doomed.contains(&claim.item));
-        self.backup
-            .saved
-            .retain(|&(name, item)| !self.doomed.contains(&item) && self.names.keeps(name, item, now_ms));
+        self.backup.saved.retain(|&(name, item)| {
+            let is_untouched = !self.has_purged && self.names.is_unruled(name);
+            !self.doomed.contains(&item) && (is_untouched || self.names.keeps(name, item, now_ms))
+        });
         self.version_policies.retain(|&(item, name, _)| {
             !self.doomed.contains(&item) && self.names.is_safe_from_rules(name, item, now_ms)
         });

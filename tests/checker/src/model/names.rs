@@ -68,10 +68,13 @@ impl Names {
         };
         let newer = history[..position].iter().filter(may_be_newer).chain(&history[position..]);
         let rank = BTreeSet::from_iter(newer.map(|other| other.item)).len();
+        // Under a rule, the versions of a removed name give way to writes.
+        let exists = !self.current.possible(name).contains(&None);
         self.current.certain(name) == Some(item)
             || self.possible_rules(name).into_iter().flatten().all(|rule| {
-                rank <= rule.versions.max(1)
-                    || now_ms + AGE_MARGIN_MS < version.written_ms.start + rule.age_ms
+                exists
+                    && (rank <= rule.versions.max(1)
+                        || now_ms + AGE_MARGIN_MS < version.written_ms.start + rule.age_ms)
             })
     }
 
@@ -82,6 +85,11 @@ impl Names {
                 && !self.current.possible(name).contains(&None)
                 && !self.possible_rules(name).contains(&None)
                 && self.is_safe_from_rules(name, item, now_ms)
+    }
+
+    /// Returns whether a name surely exists, and has no rule.
+    pub fn is_unruled(&self, name: Name) -> bool {
+        !self.current.possible(name).contains(&None) && self.possible_rules(name) == [None]
     }
 
     /// Returns whether a rule surely releases this version.

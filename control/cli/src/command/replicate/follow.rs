@@ -64,7 +64,27 @@ pub fn set(
         node.output.warn("nodes of earlier releases do not follow this policy: upgrade them");
     }
     warn_of_missing_targets(node, &view);
+    describe_wider_policy(node, control, &view.name, targets);
     Ok(view)
+}
+
+/// Says what a new policy means for the copies that the policy of a wider prefix has promised.
+fn describe_wider_policy(node: &Node, control: &Control, names: &str, own: &RolloutTargets) {
+    // The policy is set, so a failure here is no failure of the command.
+    let policies = control.send(routes::ListRollouts::request()).unwrap_or_default().into_iter();
+    let wider = policies.filter(|policy| {
+        let covers = policy.name.strip_suffix('*').is_some_and(|prefix| names.starts_with(prefix));
+        covers && policy.name != names && (policy.targets.nodes.is_empty() || policy.targets.ack.is_some())
+    });
+    let Some(wider) = wider.max_by_key(|policy| policy.name.len()) else { return };
+    if own.nodes.is_empty() {
+        node.output.warn(format!("for {names}, this replaces the copies and the --ack of {}", wider.name));
+    } else if own.ack.is_some_and(|ack| ack > 0) && wider.targets.ack.is_some() {
+        node.output
+            .warn(format!("for {names}, this replaces the --ack of {}, whose copies stay", wider.name));
+    } else {
+        node.output.note(format!("The policy of {} stays in force for {names}.", wider.name));
+    }
 }
 
 /// Prints a policy that has just been set.

@@ -103,11 +103,13 @@ impl Census {
 
     /// Returns the number of copies that policies ask for, or 0.
     pub fn required_copies(&self, name: &RefName, id: ObjectId) -> u16 {
-        let followed = self.policies.of(name).map_or(0, |policy| match policy.placement.targets {
-            Targets::Copies(requirement) => requirement.copies,
-            Targets::All | Targets::Listed { .. } => policy.placement.ack,
-        });
-        followed.max(self.replication.id_policies.requirement(id).map_or(0, |requirement| requirement.copies))
+        let followed =
+            self.policies.in_force(name).into_iter().map(|policy| match policy.placement.targets {
+                Targets::Copies(requirement) => requirement.copies,
+                Targets::All | Targets::Listed { .. } => policy.placement.ack,
+            });
+        let of_id = self.replication.id_policies.requirement(id).map(|requirement| requirement.copies);
+        followed.chain(of_id).max().unwrap_or(0)
     }
 
     pub(super) fn handle_shortage(&self, shortage: Shortage, valid_ms: u32) {

@@ -20,7 +20,7 @@ use velo_socket::{Claim, ErrorCode, Owner};
 use super::copies::Copies;
 use super::deleter::Deleter;
 use super::history::History;
-use super::inventory::{Inventory, Item, Standing, User, labels, tree_parts};
+use super::inventory::{Inventory, Item, Standing, User, labels, needed_parts, tree_parts};
 use super::last_files;
 use super::rules::Rules;
 use crate::replication::{Replication, Rollouts};
@@ -205,8 +205,9 @@ impl Collector {
         needed: &HashSet<BlobId>,
     ) -> Result<Removal, VelodError> {
         let has_parts = id.kind == ObjectKind::Tree && !needed.is_empty();
-        let mut kept =
-            if has_parts { tree_parts(&self.velod, id.blob).await.unwrap_or_default() } else { Vec::new() };
+        let parts = if has_parts { tree_parts(&self.velod, id.blob).await } else { Some(Vec::new()) };
+        // A tree whose table cannot be read may share any file.
+        let mut kept = parts.unwrap_or_else(|| needed.iter().copied().collect());
         kept.retain(|blob| needed.contains(blob));
         self.deleter.delete(Deletion::Root { root: id, claims, kept }).await
     }
@@ -233,7 +234,7 @@ impl Collector {
                     let stored = self.velod.locate(&[id.blob]).await?.pop().flatten();
                     needed.insert(stored.map_or(id.blob, |stored| stored.file));
                     if id.kind == ObjectKind::Tree {
-                        needed.extend(tree_parts(&self.velod, id.blob).await.unwrap_or_default());
+                        needed.extend(needed_parts(&self.velod, id.blob).await?);
                     }
                 }
             }
@@ -318,7 +319,7 @@ impl Collector {
                         .chain([stored.map_or(id.blob, |stored| stored.file)]),
                 );
                 if id.kind == ObjectKind::Tree && stored.is_some() {
-                    parts.extend(tree_parts(&self.velod, id.blob).await.unwrap_or_default());
+                    parts.extend(needed_parts(&self.velod, id.blob).await?);
                 }
                 parts.retain(is_selected);
                 if !parts.is_empty() {

@@ -31,6 +31,10 @@ const MAX_REPEATED_VERSIONS: usize = 1000;
 const MAX_SENT_VERSIONS: usize = 50_000;
 /// Time for which content that was pinned for a name waits for its write. Copies may have to be made first.
 const WRITE_GRACE_MS: u64 = 24 * 3_600_000;
+/// Time for which the versions of a removed name stay pinned under a rule, so that a mistake can be undone.
+const REMOVAL_GRACE_MS: u64 = 24 * 3_600_000;
+/// The table and the key of [`History::releases_since_ms`].
+const RELEASES_SINCE: (&str, &[u8]) = ("retention-settings", b"removals-since");
 
 fn key(name: &RefName, version: u64) -> Vec<u8> {
     format!("{name}@{version}").into_bytes()
@@ -50,6 +54,28 @@ pub struct History {
     /// The rule of each name or prefix.
     pub rules: ReplicatedTable<Rule>,
     pub(crate) backup: Arc<Backup>,
+    /// The first start of a release that ends the versions of removed names. Earlier removals promised that they stay.
+    releases_since_ms: u64,
+}
+
+/// The time at which a rule ends the versions of a removed name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Removals {
+    Never,
+    AfterGrace,
+    /// A write needs their space.
+    Now,
+}
+
+async fn releases_since_ms(velod: &Velod) -> Result<u64, VelodError> {
+    let (table, key) = RELEASES_SINCE;
+    if let Some(bytes) = velod.metadata_get(table, key).await?.and_then(|bytes| bytes.try_into().ok()) {
+        return Ok(u64::from_le_bytes(bytes));
+    }
+    let time_ms = velo_runtime::now_ms();
+    // After a failure, as on a full disk, the next start sets a later time, which keeps more.
+    let _ = velod.metadata_put(table, key, Some(time_ms.to_le_bytes().to_vec())).await;
+    Ok(time_ms)
 }
 
 impl History {
@@ -63,6 +89,7 @@ impl History {
         }
         Ok(Self {
             names: Arc::clone(names),
+            releases_since_ms: releases_since_ms(&velod).await?,
             ages: Ages::open(velod.clone()).await?,
             backup: Backup::open(Arc::clone(&cluster)).await?,
             rules: ReplicatedTable::open(Arc::clone(&cluster)).await?,
@@ -114,6 +141,32 @@ impl History {
             versions.iter_mut().for_each(|value| value.written_ms = self.ages.written_by_ms(name, value));
         }
         rule.retained(&versions, self.ages.now_ms().unwrap_or(0))
+    }
+
+    /// Returns the removal of a name, if its rule will end its versions.
+    pub(super) fn removal(&self, name: &RefName) -> Option<Value> {
+        let removal = {
+            let refs = self.refs.lock();
+            refs.get(name).filter(|state| state.conflicts().is_empty())?.current.value().clone()
+        };
+        (removal.id.is_none() && removal.written_ms >= self.releases_since_ms && self.rule(name).is_some())
+            .then_some(removal)
+    }
+
+    /// Returns the content of the versions that have ended with the removal of their name.
+    pub(super) fn ended_by_removal(&self, name: &RefName, removals: Removals) -> HashSet<ObjectId> {
+        let Some(removal) = self.removal(name).filter(|_| removals != Removals::Never) else {
+            return HashSet::new();
+        };
+        let is_past_grace = |id: &ObjectId| {
+            let sighting = self.ages.sighting(&(name.clone(), *id));
+            sighting.filter(|sighting| sighting.event == Event::of(&removal)).is_some_and(|sighting| {
+                self.ages.now_ms().unwrap_or(0).saturating_sub(sighting.seen_ms.max(removal.written_ms))
+                    >= REMOVAL_GRACE_MS
+            })
+        };
+        let ids = self.local(name).into_iter().filter_map(|value| value.id);
+        ids.filter(|id| removals == Removals::Now || is_past_grace(id)).collect()
     }
 
     /// Catches up with the cluster's names, rules, time and further `tables`. Call it before each release of content, and

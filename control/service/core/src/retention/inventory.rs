@@ -377,8 +377,7 @@ async fn is_old_version(
                 let is_live = history.refs.lock().live(&name).is_some();
                 let rule = history.rule(&name).unwrap_or(Rule { versions: 1, age_ms: 0 });
                 let is_past = old_of == Some(&name)
-                    || old_of.is_some()
-                        && is_live
+                    || (old_of.is_some() || !is_live)
                         && history.local(&name).iter().any(|value| value.id == Some(id))
                     || history.is_abandoned(&name, id, claim, rule);
                 // A put holds its content until the name has changed.
@@ -400,6 +399,21 @@ async fn is_old_version(
 /// Returns the packs and large files of a tree, or `None` if its table cannot be read.
 pub(super) async fn tree_parts(velod: &Velod, table: BlobId) -> Option<Vec<BlobId>> {
     origin::parts(table, origin::read(velod, table, MAX_TABLE_BYTES).await.ok()?).ok()
+}
+
+/// Like [`tree_parts`], on the way to a deletion. Only a table that is not here has no parts.
+pub(super) async fn needed_parts(velod: &Velod, table: BlobId) -> Result<Vec<BlobId>, VelodError> {
+    if let Some(parts) = tree_parts(velod, table).await {
+        return Ok(parts);
+    }
+    if !velod.has(table).await? {
+        return Ok(Vec::new());
+    }
+    let id = ObjectId { kind: ObjectKind::Tree, blob: table };
+    let message = format!(
+        "nothing is deleted, because the list of the files of {id} cannot be read: run `velo verify`"
+    );
+    Err(velo_socket::Error { code: velo_socket::ErrorCode::Mismatch, message }.into())
 }
 
 /// Returns the closest version of each selected id.

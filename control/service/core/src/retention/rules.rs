@@ -20,7 +20,7 @@ use velo_runtime::boxed;
 use velo_socket::{Claim, OwnedRoot, Owner};
 
 use super::ages::{Event, Key};
-use super::history::History;
+use super::history::{History, Removals};
 use crate::replication::{Replication, Rollouts};
 use crate::sync::confirm::Unconfirmed;
 use crate::velod::{Velod, VelodError};
@@ -153,7 +153,7 @@ impl Rules {
             }));
         }
         let rule_of = |other: &RefName| if other == name { Some(rule) } else { self.history.rule(other) };
-        let expired = self.without_used(self.expired(candidates, rule_of)).await?;
+        let expired = self.without_used(self.expired(candidates, rule_of, Removals::Never)).await?;
         self.pass_to_heirs(expired, &roots, rule_of).await
     }
 
@@ -198,7 +198,8 @@ impl Rules {
 
     /// Returns the roots among the versions of these names.
     async fn roots_of(&self, names: &[RefName]) -> Result<Roots, VelodError> {
-        let ids = Vec::from_iter(names.iter().flat_map(|name| self.known(name)));
+        let ids_of = |name| &self.known(name) | &self.history.ended_by_removal(name, Removals::Now);
+        let ids = Vec::from_iter(names.iter().flat_map(ids_of));
         Ok(by_id(self.velod.owners_of(&ids).await?))
     }
 
@@ -214,13 +215,15 @@ impl Rules {
         &self,
         mut candidates: Vec<Candidate>,
         rule_of: impl Fn(&RefName) -> Option<Rule>,
+        removals: Removals,
     ) -> Vec<Candidate> {
         let mut views = HashMap::new();
         candidates.retain(|Candidate { name, id, claim }| {
             let view = views.entry(name.clone()).or_insert_with(|| {
                 let rule = rule_of(name)?;
-                let retained = &self.history.retained_by(name, rule) | &self.history.losers(name);
-                Some((rule, self.known(name), retained))
+                let ended = self.history.ended_by_removal(name, removals);
+                let retained = &(&self.history.retained_by(name, rule) - &ended) | &self.history.losers(name);
+                Some((rule, &self.known(name) | &ended, retained))
             });
             let Some((rule, known, retained)) = view else { return false };
             if retained.contains(id) || self.replication.policies.lock().get(id).is_some() {
@@ -328,7 +331,7 @@ impl Rules {
         Ok(())
     }
 
-    /// Adds the last write of each selected content of a name.
+    /// Adds the last write of each selected content of a name, or the removal that will end it.
     fn add_writes(
         &self,
         name: &RefName,
@@ -338,9 +341,11 @@ impl Rules {
         let versions = self.history.local(name);
         let known_at =
             self.history.replaced.arrivals.lock().get(name).map_or_else(Instant::now, |(at, _)| *at);
+        let removal = self.history.removal(name);
         for value in &versions {
             if let Some(id) = value.id.filter(&is_selected) {
-                events.entry((name.clone(), id)).or_insert((Event::of(value), known_at));
+                let event = Event::of(removal.as_ref().unwrap_or(value));
+                events.entry((name.clone(), id)).or_insert((event, known_at));
             }
         }
     }
@@ -358,8 +363,9 @@ impl Rules {
         let mut needs_time = false;
         for name in names.iter().filter(|name| !is_internal(name.as_str())) {
             let has_age = self.history.rule(name).is_some_and(|rule| rule.age_ms > 0);
-            needs_time |= has_age;
+            let before = events.len();
             self.add_writes(name, |id| has_age || roots.contains_key(id), &mut events);
+            needs_time |= has_age || events.len() > before && self.history.removal(name).is_some();
         }
         for Candidate { name, id, claim } in version_claims(roots) {
             if !is_internal(name.as_str()) {
@@ -377,7 +383,7 @@ impl Rules {
     }
 
     /// Applies the rules to the names that have changed, or to all.
-    async fn apply(&self, changed: Option<Vec<RefName>>) -> Result<(), PassError> {
+    async fn apply(&self, changed: Option<Vec<RefName>>, removals: Removals) -> Result<(), PassError> {
         // A full disk must not prevent the cleanup.
         let _ = self.history.update().await;
         let (roots, names) = if let Some(names) = changed {
@@ -394,11 +400,12 @@ impl Rules {
         };
         let restored = self.restore(&names, &roots).await;
         let rule_of = |name: &RefName| self.history.rule(name);
-        let expired = self.without_used(self.expired(version_claims(&roots), rule_of)).await?;
+        let expired = self.without_used(self.expired(version_claims(&roots), rule_of, removals)).await?;
         if !expired.is_empty() {
             self.confirm().await?;
             let _ = self.history.update().await;
-            let unneeded = self.pass_to_heirs(self.expired(expired, rule_of), &roots, rule_of).await?;
+            let unneeded =
+                self.pass_to_heirs(self.expired(expired, rule_of, removals), &roots, rule_of).await?;
             self.velod.retire(&unneeded).await?;
         }
         Ok(restored?)
@@ -407,9 +414,18 @@ impl Rules {
     /// Applies all rules without waiting for the next pass, which also repeats whatever fails.
     #[boxed]
     pub async fn apply_now(&self) {
+        self.apply_to_all(Removals::AfterGrace).await;
+    }
+
+    /// Like [`Self::apply_now`], but ends the versions of removed names at once.
+    pub(crate) async fn end_removed_names(&self) {
+        self.apply_to_all(Removals::Now).await;
+    }
+
+    async fn apply_to_all(&self, removals: Removals) {
         let mut names = self.history.names();
         names.retain(|name| self.history.rule(name).is_some());
-        if let Err(error) = self.apply(Some(names)).await {
+        if let Err(error) = self.apply(Some(names), removals).await {
             tracing::debug!(%error, "cannot apply the rules now");
         }
     }
@@ -446,7 +462,7 @@ impl Rules {
                 }
             }
             let is_whole = changed.is_none();
-            match self.apply(changed).await {
+            match self.apply(changed, Removals::AfterGrace).await {
                 Ok(()) => has_failed &= !is_whole,
                 Err(error) => {
                     if !std::mem::replace(&mut has_failed, true) {

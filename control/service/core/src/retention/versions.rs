@@ -9,6 +9,7 @@ use velo_peers::refs::{RefName, Value};
 use velo_runtime::now_ms;
 
 use super::Retention;
+use super::history::Removals;
 use crate::replication::Versions;
 use crate::table::AnyTable;
 use crate::velod::VelodError;
@@ -42,6 +43,10 @@ impl Versions for Arc<Retention> {
             Some(rule) => rule.retained(&self.known(name), self.history.ages.now_ms().unwrap_or_else(now_ms)),
             None => self.history.retained(name),
         }
+    }
+
+    fn has_ended_by_removal(&self, name: &RefName, id: ObjectId) -> bool {
+        self.history.ended_by_removal(name, Removals::AfterGrace).contains(&id)
     }
 
     fn rule_changes(&self) -> u64 {

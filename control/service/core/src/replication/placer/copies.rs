@@ -213,7 +213,9 @@ impl Placer {
             let was_named =
                 self.versions.known(name).iter().any(|value| value.version > *after && value.id == Some(*id));
             let retained = self.versions.retained(name);
-            was_named && !retained.is_empty() && !retained.contains(id)
+            was_named
+                && (!retained.is_empty() && !retained.contains(id)
+                    || self.versions.has_ended_by_removal(name, *id))
         });
         keys
     }

@@ -58,6 +58,9 @@ pub(crate) trait Versions: Send + Sync {
     /// holder measures their age from its start.
     fn unexpired(&self, name: &RefName) -> HashSet<ObjectId>;
 
+    /// Returns whether a rule has ended a version of a removed name.
+    fn has_ended_by_removal(&self, name: &RefName, id: ObjectId) -> bool;
+
     /// Returns a number that changes with the rules and purges, and is 0 if there has never been one.
     fn rule_changes(&self) -> u64;
 
@@ -311,11 +314,10 @@ impl Placer {
         let followed = self.replication.demands.lock().names.get(name).cloned().unwrap_or_default();
         let mut demands = BTreeMap::<ObjectId, Vec<Demand>>::new();
         let mut pinned = None;
-        let policy = self.rollouts.policies.of(name);
-        let change = if policy.is_some() { Change::Demands } else { Change::Policy };
-        if let Some(policy) = policy
-            && let history @ [current, ..] = &self.rollouts.history(name)[..]
-        {
+        let policies = self.rollouts.policies.in_force(name);
+        let change = if policies.is_empty() { Change::Policy } else { Change::Demands };
+        for policy in policies {
+            let history @ [current, ..] = &self.rollouts.history(name)[..] else { break };
             let placement = placements.entry(policy.names).or_insert_with(|| Arc::new(policy.placement));
             let demand = Demand {
                 name: Some(name.clone()),
@@ -399,7 +401,7 @@ impl Placer {
         };
         let is_responsible = |demand: &Demand| match &demand.name {
             Some(_) if demand.urgency() == Urgency::Spare && !members.counts(node) => false,
-            Some(name) => self.rollouts.roles.is_preferred(name),
+            Some(_) => self.rollouts.roles.is_preferred_by(demand),
             None => members.auditor(&id) == Some(*node),
         };
         let follows = |demand: &Demand| {

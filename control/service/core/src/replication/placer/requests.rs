@@ -173,7 +173,7 @@ impl Placer {
     /// Too few members have a copy that counts.
     #[boxed]
     pub async fn prepare_write(&self, name: &RefName, id: ObjectId) -> Result<Option<Quorum>, Failure> {
-        if self.rollouts.policies.of(name).is_none_or(|policy| policy.placement.ack == 0) {
+        if self.rollouts.policies.acknowledging(name).is_none() {
             return Ok(None);
         }
         let local_bytes = self.replication.supplied_bytes(id).await?;

@@ -123,7 +123,7 @@ impl Placer {
         let mut orders = BTreeMap::<NodeId, Vec<Order>>::new();
         let mut surplus = Vec::new();
         for (&id, demands) in &batch {
-            demands.iter().for_each(|demand| self.note_if_established(id, demand, &counts));
+            demands.iter().for_each(|demand| self.note_if_established(id, demand, demands, &counts));
             let count = &counts[&id];
             let decision = self.reviews.lock().handle_count(now(), id, demands, count);
             if !decision.orders.is_empty() {
@@ -147,20 +147,32 @@ impl Placer {
         }
     }
 
-    /// Ends the demand for a previous version if its successor has its copies.
-    fn note_if_established(&self, id: ObjectId, demand: &Demand, counts: &HashMap<ObjectId, CopyCount>) {
+    /// Ends the demand for a previous version if its successor has the copies of all policies of its name.
+    fn note_if_established(
+        &self,
+        id: ObjectId,
+        demand: &Demand,
+        demands: &[Demand],
+        counts: &HashMap<ObjectId, CopyCount>,
+    ) {
         let Demand { purpose: Purpose::Previous { successor }, name: Some(ref name), .. } = *demand else {
             return;
         };
-        let count = &counts[&successor];
-        // A member that is to get the successor needs its base, and a listed one must always have a version.
-        let is_due_here = self.rollouts.roles.is_preferred(name) && {
-            let keeper = self.replication.keeper.lock();
-            let is_full = keeper.failure(&successor).is_some_and(|cause| cause.code == FailureCode::Full);
-            let is_done = is_full || keeper.duty(&successor) == Some(Duty::Kept);
-            demand.requirement().is_none() || !is_done
+        let is_met = |demand: &Demand| {
+            // A member that is to get the successor needs its base, and a listed one must always have a version.
+            let is_due_here = self.rollouts.roles.is_preferred_by(demand) && {
+                let keeper = self.replication.keeper.lock();
+                let is_full = keeper.failure(&successor).is_some_and(|cause| cause.code == FailureCode::Full);
+                let is_done = is_full || keeper.duty(&successor) == Some(Duty::Kept);
+                demand.requirement().is_none() || !is_done
+            };
+            !is_due_here && demand.is_established(&counts[&successor])
         };
-        if !is_due_here && demand.is_established(count) {
+        if demands
+            .iter()
+            .filter(|other| other.name == demand.name && other.purpose == demand.purpose)
+            .all(is_met)
+        {
             if let Some(followed) = self.replication.demands.lock().names.get_mut(name) {
                 followed.established = Some(successor);
             }

@@ -172,7 +172,7 @@ impl Rollouts {
     /// Returns the copies that a write of a name waits for, if its policy demands any. `local_bytes` is the size of
     /// the content, if this node has it.
     pub fn quorum(&self, name: &RefName, local_bytes: Option<u64>) -> Option<Quorum> {
-        let policy = self.policies.of(name).filter(|policy| policy.placement.ack > 0)?;
+        let policy = self.policies.acknowledging(name)?;
         Some(Quorum::new(&self.replication.cluster, &self.replication.members(), name, &policy, local_bytes))
     }
 
@@ -181,7 +181,10 @@ impl Rollouts {
         let members = self.replication.members();
         let followed = self.policies.followed_names(&self.refs).into_iter().filter_map(|name| {
             let id = self.history(&name).first()?.id;
-            let nodes = self.policies.of(&name)?.preferred(&name, &members);
+            let policies = Some(self.policies.in_force(&name)).filter(|policies| !policies.is_empty())?;
+            let mut seen = HashSet::new();
+            let nodes = policies.iter().flat_map(|policy| policy.preferred(&name, &members));
+            let nodes = Vec::from_iter(nodes.filter(|node| seen.insert(*node)));
             Some((name, id, nodes))
         });
         followed.collect()

@@ -1,7 +1,7 @@
 //! The policies that follow names, from both of their tables.
 //!
 //! A policy is in the table of rollouts whenever that table can express it. The policy of a name precedes that of a
-//! prefix, and a longer prefix a shorter one.
+//! prefix, and a longer prefix a shorter one. But one that only lists nodes adds to the copies of the wider ones.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,6 +29,11 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// Whether it states a number of copies, instead of listing nodes.
+    pub(crate) fn has_number(&self) -> bool {
+        matches!(self.placement.targets, Targets::Copies(_))
+    }
+
     pub(crate) fn preferred(&self, name: &RefName, members: &Members) -> Vec<NodeId> {
         self.placement.preferred(name, self.set_ms, members)
     }
@@ -50,7 +55,7 @@ impl Policies {
     }
 
     /// Returns a counter that increases with every change, and is 0 if there has never been a policy.
-    pub(super) fn change_count(&self) -> u64 {
+    pub fn change_count(&self) -> u64 {
         let count = self.rollouts.lock().change_count();
         count + self.placements.lock().change_count()
     }
@@ -68,10 +73,34 @@ impl Policies {
         rollout.into_iter().chain(placement).max_by_key(|policy| policy.set_ms)
     }
 
-    /// Returns the policy that applies to a name.
-    pub fn of(&self, name: &RefName) -> Option<Policy> {
+    fn matching(&self, name: &RefName) -> impl Iterator<Item = Policy> {
         let patterns = if self.placements.lock().change_count() == 0 { 1 } else { usize::MAX };
-        NamePattern::matching(name).take(patterns).find_map(|names| self.get(&names))
+        NamePattern::matching(name).take(patterns).filter_map(|names| self.get(&names))
+    }
+
+    /// Returns the closest policy of a name.
+    pub fn of(&self, name: &RefName) -> Option<Policy> {
+        self.matching(name).next()
+    }
+
+    /// Returns the closest policy of a name, and then the wider ones that promise copies, up to the first with a number.
+    pub(crate) fn in_force(&self, name: &RefName) -> Vec<Policy> {
+        let mut policies = Vec::new();
+        for policy in self.matching(name) {
+            let has_number = policy.has_number();
+            if policies.is_empty() || has_number || policy.placement.ack > 0 {
+                policies.push(policy);
+            }
+            if has_number {
+                break;
+            }
+        }
+        policies
+    }
+
+    /// Returns the policy for whose copies a write of a name waits.
+    pub(crate) fn acknowledging(&self, name: &RefName) -> Option<Policy> {
+        self.in_force(name).into_iter().find(|policy| policy.placement.ack > 0)
     }
 
     fn patterns(&self) -> BTreeSet<NamePattern> {

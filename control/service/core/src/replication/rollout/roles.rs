@@ -6,10 +6,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_peers::refs::{MAX_REFS, RefName};
-use velo_peers::replication::Members;
-use velo_peers::replication::rollout::Targets;
+use velo_peers::replication::{Demand, Members};
 
-use super::policies::Policies;
+use super::policies::{Policies, Policy};
 
 /// The duty of this node under the policy of a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,12 +23,19 @@ pub enum Role {
     Copy,
 }
 
+/// The kinds of policies that select this node for a name.
+#[derive(Debug, Clone, Copy, Default)]
+struct Selection {
+    by_number: bool,
+    by_list: bool,
+}
+
 #[derive(Default)]
 struct State {
     policy_changes: u64,
     members: Arc<Members>,
     generation: u64,
-    roles: HashMap<RefName, Role>,
+    roles: HashMap<RefName, Selection>,
 }
 
 /// This node's roles. They lag behind the members by about a second.
@@ -66,31 +72,46 @@ impl Roles {
         self.state.lock().generation
     }
 
+    /// Returns `None` if the name has no policy.
+    fn selection(&self, name: &RefName) -> Option<Selection> {
+        let mut state = self.state.lock();
+        if let Some(selection) = state.roles.get(name) {
+            return Some(*selection);
+        }
+        let mut policies = Some(self.policies.in_force(name)).filter(|policies| !policies.is_empty())?;
+        policies.retain(|policy| policy.preferred(name, &state.members).contains(&self.node));
+        let selection = Selection {
+            by_number: policies.iter().any(Policy::has_number),
+            by_list: !policies.iter().all(Policy::has_number),
+        };
+        state.roles.insert(name.clone(), selection);
+        Some(selection)
+    }
+
     /// Returns the role for a name, which need not exist yet.
     pub fn of(&self, name: &RefName) -> Role {
-        let mut state = self.state.lock();
-        if let Some(role) = state.roles.get(name) {
-            return *role;
+        match self.selection(name) {
+            None => Role::Unfollowed,
+            Some(Selection { by_number: true, .. }) => Role::Copy,
+            Some(Selection { by_list: true, .. }) => Role::Follower,
+            Some(_) => Role::Bystander,
         }
-        let role = match self.policies.of(name) {
-            None => return Role::Unfollowed,
-            Some(policy) if !policy.preferred(name, &state.members).contains(&self.node) => Role::Bystander,
-            Some(policy) if matches!(policy.placement.targets, Targets::Copies(_)) => Role::Copy,
-            Some(_) => Role::Follower,
-        };
-        state.roles.insert(name.clone(), role);
-        role
     }
 
     /// Returns the members whose role for a name is [`Role::Copy`].
     pub fn copy_nodes(&self, name: &RefName) -> Vec<NodeId> {
-        let policy =
-            self.policies.of(name).filter(|policy| matches!(policy.placement.targets, Targets::Copies(_)));
+        let policy = self.policies.in_force(name).into_iter().find(Policy::has_number);
         policy.map(|policy| policy.preferred(name, &self.state.lock().members)).unwrap_or_default()
     }
 
-    /// Returns whether the policy of a name prefers this node.
+    /// Returns whether any policy of a name prefers this node.
     pub(crate) fn is_preferred(&self, name: &RefName) -> bool {
         matches!(self.of(name), Role::Follower | Role::Copy)
+    }
+
+    /// Returns whether the demand of a name prefers this node.
+    pub(crate) fn is_preferred_by(&self, demand: &Demand) -> bool {
+        let selection = demand.name.as_ref().and_then(|name| self.selection(name)).unwrap_or_default();
+        if demand.requirement().is_some() { selection.by_number } else { selection.by_list }
     }
 }
