@@ -115,6 +115,18 @@ fn lost_voters_block_only_compare_and_set_until_they_are_reset() {
 }
 
 #[test]
+fn the_revocation_of_most_voters_chooses_new_ones() {
+    let mut cluster = Cluster::start(2);
+    let [lost, survivor] = [0, 1].map(|index| cluster.nodes[index].id());
+    cluster.nodes[0].ok(&["cluster", "authority", "add", &survivor]);
+    cluster.nodes[1].ok(&["ref", "set", "m", &id(0), "--expect", "0"]);
+    cluster.nodes[0].kill();
+    cluster.nodes[1].ok(&["cluster", "revoke", &lost]);
+    assert_eq!(voters(&cluster.nodes[1]), [survivor]);
+    assert_eq!(compare_and_set(&cluster.nodes[1], "m", 1), Some(0));
+}
+
+#[test]
 fn after_a_partition_the_later_write_wins_and_the_other_is_reported() {
     let hub = match Hub::new(3) {
         Ok(hub) => hub,

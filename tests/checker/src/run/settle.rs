@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use velo_api::{PeerState, PeerView, RefView, ReplicationView, RetentionView, RolloutPolicyView, VoterView};
 
@@ -84,7 +84,7 @@ impl<W: World> Run<'_, W> {
         let recovered_ms = recovered_ms.max(self.model.last_setting_ms + PLACEMENT_MS);
         sleep(Duration::from_millis(recovered_ms.saturating_sub(self.world.now_ms()).max(1000))).await;
         let listing = self.wait_for_agreement().await?;
-        self.replace_lost_voters().await?;
+        self.revoke_lost_voters().await?;
         self.check_claims(occasion).await?;
 
         let lost = listing.resolve(&mut self.model);
@@ -123,13 +123,14 @@ impl<W: World> Run<'_, W> {
         Box::pin(retry(DEADLINE, compare)).await.context("the nodes do not agree")
     }
 
-    /// Runs `velo ref voters --reset` if most voters are lost for good.
-    async fn replace_lost_voters(&mut self) -> Result<()> {
-        let api = self.api(self.model.fleet.authority);
-        let voters: Vec<VoterView> = api.get("voters").await?;
-        if 2 * voters.iter().filter(|voter| voter.state == PeerState::Alive).count() <= voters.len() {
-            let result = api.post("voters/reset", Value::Null).await;
-            self.log(format!("  the voters are reset: {result:?}"));
+    /// Follows the manual for lost nodes if most voters are among them: it revokes those.
+    async fn revoke_lost_voters(&mut self) -> Result<()> {
+        let voters: Vec<VoterView> = self.api(self.model.fleet.authority).get("voters").await?;
+        let lost = Vec::from_iter(voters.iter().filter(|voter| voter.state != PeerState::Alive));
+        for voter in lost.iter().filter(|_| 2 * lost.len() >= voters.len()) {
+            let request = json!({ "node": voter.node });
+            let result = self.api(self.model.fleet.authority).post("cluster/revoke", request).await;
+            self.log(format!("  the lost voter {} is revoked: {result:?}", voter.name));
         }
         Ok(())
     }

@@ -157,6 +157,21 @@ impl Names {
         reset.await.map_err(ChangeError::from_storage)
     }
 
+    /// Resets the voters if so many are revoked that the others can never be a majority. Conditional writes and rules would
+    /// otherwise stop for good.
+    ///
+    /// # Errors
+    /// Those of [`Self::reset_voters`].
+    #[boxed]
+    pub async fn replace_revoked_voters(&self) -> Result<(), ChangeError> {
+        let voters = self.voters();
+        let remaining = voters.iter().filter(|voter| !self.cluster.is_revoked(voter)).count();
+        if remaining < voters.len().min(velo_paxos::majority(&voters)) && self.reset_voters().await? {
+            tracing::warn!("most voters are revoked, so the members choose new ones");
+        }
+        Ok(())
+    }
+
     /// Returns whether etcd orders the changes of `name`.
     pub fn is_fenced(&self, name: &RefName) -> bool {
         self.fence.as_ref().is_some_and(|fence| fence.covers(name))

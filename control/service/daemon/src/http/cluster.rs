@@ -44,6 +44,9 @@ pub(super) async fn revoke(
     app.caller.add_detail(format_args!("node {name} ({node})"));
     tracing::warn!(node = %node.short(), name, at_ms = now_ms(), "revoking a node");
     let revoked = services.admission.revoke(node).await?;
+    if let Err(error) = services.names.replace_revoked_voters().await {
+        tracing::warn!(%error, "cannot replace the revoked voters: run `velo ref voters --reset`");
+    }
     Ok(Json(RevokeReply {
         node: node.to_hex(),
         name,
