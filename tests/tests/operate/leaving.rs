@@ -5,6 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use velo_tests::content::{random_file, same_file};
 use velo_tests::repository::{Author, git, refs};
+use velo_tests::services::{nginx, nginx_sent_bytes};
 use velo_tests::{Cluster, Node, Settings, bucket, text, wait_until};
 
 use super::retention::{assert_content, put, stderr, stored_versions};
@@ -170,4 +171,44 @@ fn a_node_stays_for_the_intact_files_of_a_damaged_directory() {
     });
     node.ok(&["put", text(&dir), "--name", "data"]);
     node.ok(&["drain", "--move"]);
+}
+
+#[test]
+fn a_revocation_distrusts_the_downloads_of_a_node_unless_it_has_left_for_good() {
+    let mut cluster = Cluster::start(3);
+    let [root, scratch] = ["www", "server"].map(|name| cluster.path(name));
+    std::fs::create_dir(&root).expect("a directory");
+    for (seed, name) in [(1, "left"), (2, "expelled")] {
+        random_file(&root.join(name), seed, 2 << 20);
+    }
+    let Some(server) = nginx(&root, &scratch, "") else { return };
+    let url = |name: &str| format!("{}/{name}", server.url());
+    cluster.nodes[1].ok(&["pin", &url("left")]);
+    cluster.nodes[2].ok(&["pin", &url("expelled")]);
+    cluster.nodes[2].ok(&["drain", "--move"]);
+    cluster.nodes[1].ok(&["drain", "--move", "--for-good"]);
+    for index in [1, 2] {
+        let id = cluster.nodes[index].id();
+        cluster.nodes[index].stop();
+        cluster.nodes[0].ok(&["cluster", "revoke", &id]);
+    }
+    let before = nginx_sent_bytes(&scratch);
+    let get = |name: &str| cluster.nodes[0].ok(&["get", &url(name), text(&cluster.path(name))]);
+    get("left");
+    assert!(same_file(&root.join("left"), &cluster.path("left")));
+    assert!(nginx_sent_bytes(&scratch) - before < 2 << 20);
+    get("expelled");
+    wait_until("the file is read again", || nginx_sent_bytes(&scratch) - before >= 2 << 20);
+}
+
+#[test]
+fn the_cache_of_a_short_lived_node_is_no_copy_of_an_upload() {
+    let mut cluster = Cluster::start_with(1, &bucket::settings());
+    cluster.join(&Settings { extra: "[node]\nephemeral = true\n".to_owned(), ..Settings::default() });
+    cluster.wait_for_members();
+    bucket::put(&cluster.nodes[0], "run:1/object", &vec![1; 3 << 20]);
+    cluster.nodes[0].ok(&["stat", "run:1"]);
+    cluster.wait_for_names("");
+    cluster.nodes[1].ok(&["get", "run:1", text(&cluster.path("copy"))]);
+    assert!(stderr(&cluster.nodes[0], &["drain"], 0).contains("run:1"));
 }

@@ -5,9 +5,12 @@ use velo_object::ObjectId;
 
 use crate::refs::{RefName, Value};
 use crate::repository::RepositoryName;
+use crate::signed::Signed;
 
 /// Maximum number of versions in one request.
 pub const MAX_VERSIONS: usize = 1000;
+/// Maximum number of mappings in one request.
+pub const MAX_MAPPINGS: usize = 128;
 const MAX_OWNERS_BYTES: usize = 1 << 20;
 
 /// A request of a leaving node. The caller repeats it until
@@ -25,6 +28,8 @@ pub enum LeavingRequest {
     Versions(Vec<(RefName, Value)>),
     /// Makes the callee the primary of a repository.
     Primary(RepositoryName),
+    /// Has the callee sign these mappings of URLs in the caller's place. Since 0.18.0.
+    Mappings(Vec<Signed>),
 }
 
 impl LeavingRequest {
@@ -33,6 +38,7 @@ impl LeavingRequest {
             Self::Root { owners, .. } => owners.len() <= MAX_OWNERS_BYTES,
             Self::Versions(versions) => versions.len() <= MAX_VERSIONS,
             Self::Primary(_) => true,
+            Self::Mappings(mappings) => mappings.len() <= MAX_MAPPINGS,
         }
     }
 }

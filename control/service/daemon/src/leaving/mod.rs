@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use velo_api::{LeavingOptions, LeavingState, LeavingView};
-use velo_core::Core;
 use velo_core::leaving::{Adoptions, RootHandover, ensure_staying};
 use velo_core::velod::VelodError;
 use velo_endpoints::uploads::Uploads;
@@ -25,6 +24,7 @@ use velo_object::{Failure, NodeId, ObjectId};
 use velo_peers::leaving::LeavingRequest;
 use velo_peers::refs::{DELTAS, RefName};
 use velo_repositories::Repositories;
+use velo_upstream::UpstreamServices;
 
 use self::progress::{Progress, Step};
 use self::steps::Steps;
@@ -64,14 +64,22 @@ pub(crate) struct Leaving {
 impl Leaving {
     /// Loads the plan. Leaving ends here if it has finished, and was not for good.
     pub(crate) async fn open(
-        core: &Core,
+        upstream: &UpstreamServices,
         uploads: Arc<Uploads>,
         repositories: Arc<Repositories>,
     ) -> Result<Arc<Self>, VelodError> {
+        let core = &**upstream;
+        let succession = Arc::clone(&upstream.imports.succession);
         let stored = core.velod.metadata_get(TABLE, KEY).await?.filter(|_| core.cluster.is_leaving());
         let plan: Plan = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         let this = Self {
-            steps: Steps { core: core.clone(), roots: RootHandover::new(core), uploads, repositories },
+            steps: Steps {
+                core: core.clone(),
+                roots: RootHandover::new(core),
+                uploads,
+                repositories,
+                succession,
+            },
             adoptions: Adoptions::new(core),
             plan: plan.into(),
             progress: watch::Sender::default(),
@@ -181,13 +189,13 @@ impl Leaving {
 
     /// Repeats the pass. It continues after the node has finished, because a successor may be lost before this node.
     async fn leave(&self, progress: &Arc<Progress>) {
-        let is_strict = self.plan.lock().await.options.strict;
+        let options = self.plan.lock().await.options;
         let mut pause = MIN_PAUSE;
         loop {
             let started = Instant::now();
             let wrote_through =
                 self.writes_through() && self.steps.core.cluster.paths.leaving_marker().exists();
-            let is_clean = self.steps.pass(is_strict, progress).await;
+            let is_clean = self.steps.pass(options, progress).await;
             if let Err(failure) = self.advance(progress, is_clean, wrote_through).await {
                 progress.record(Step::Roles, Err(failure));
             }
@@ -251,7 +259,7 @@ impl Leaving {
 
     /// Takes something over from a member that leaves. Returns false while that takes time.
     pub(crate) async fn handle(&self, from: NodeId, request: LeavingRequest) -> Result<bool, Failure> {
-        let Steps { core, repositories, .. } = &self.steps;
+        let Steps { core, repositories, succession, .. } = &self.steps;
         ensure_staying(&core.cluster)?;
         let is_done = match request {
             LeavingRequest::Root { id, owners } => self.adoptions.handle(from, id, owners).await?,
@@ -259,6 +267,7 @@ impl Leaving {
                 core.retention.history.adopt(versions).await.map(|()| true)?
             }
             LeavingRequest::Primary(name) => repositories.succession.promote(name).await?,
+            LeavingRequest::Mappings(mappings) => succession.adopt(from, mappings).await.map(|()| true)?,
         };
         ensure_staying(&core.cluster).map(|()| is_done)
     }

@@ -19,11 +19,19 @@ pub(super) enum Step {
     Roots,
     Uploads,
     History,
+    Mappings,
 }
 
 impl Step {
-    const ALL: [Self; 6] =
-        [Self::Policies, Self::Roots, Self::Uploads, Self::Repositories, Self::History, Self::Roles];
+    const ALL: [Self; 7] = [
+        Self::Policies,
+        Self::Roots,
+        Self::Uploads,
+        Self::Repositories,
+        Self::History,
+        Self::Mappings,
+        Self::Roles,
+    ];
 
     fn subject(self) -> &'static str {
         match self {
@@ -33,6 +41,7 @@ impl Step {
             Self::Roots => "content",
             Self::Uploads => "uploads",
             Self::History => "the history of names",
+            Self::Mappings => "the records of downloaded URLs",
         }
     }
 }

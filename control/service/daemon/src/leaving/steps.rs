@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use velo_api::Remainder;
+use velo_api::{LeavingOptions, Remainder};
 use velo_core::Core;
 use velo_core::leaving::{Outcome, RootHandover, Roots, Successors, hand_over_archive};
 use velo_core::replication::Unmet;
@@ -12,6 +12,7 @@ use velo_order::Order as _;
 use velo_peers::membership::{RosterEntry, Tenure};
 use velo_repositories::Repositories;
 use velo_socket::Owner;
+use velo_upstream::imports::Succession;
 
 use super::progress::{Progress, Step};
 
@@ -21,14 +22,15 @@ pub(super) struct Steps {
     pub(super) roots: RootHandover,
     pub(super) uploads: Arc<Uploads>,
     pub(super) repositories: Arc<Repositories>,
+    pub(super) succession: Arc<Succession>,
 }
 
 impl Steps {
     /// Runs all steps. Returns whether nothing that existed at the start depends on this node any longer.
-    pub(super) async fn pass(&self, is_strict: bool, progress: &Progress) -> bool {
+    pub(super) async fn pass(&self, options: LeavingOptions, progress: &Progress) -> bool {
         let content = async {
             let mut unplaced = Roots::new();
-            progress.record(Step::Policies, self.policies(is_strict, &mut unplaced).await);
+            progress.record(Step::Policies, self.policies(options.strict, &mut unplaced).await);
             progress.record(Step::Roots, self.content(unplaced, progress).await);
         };
         let uploads =
@@ -37,6 +39,10 @@ impl Steps {
             async { progress.record(Step::Repositories, Ok(self.repositories.succession.hand_over().await)) };
         tokio::join!(content, uploads, repositories);
         progress.record(Step::History, Ok(hand_over_archive(&self.core, &self.roots).await));
+        // A node that may return answers for its own downloads.
+        let mappings =
+            if options.for_good { self.succession.hand_over().await } else { Ok(Outcome::default()) };
+        progress.record(Step::Mappings, mappings);
         progress.record(Step::Roles, self.records_and_roles().await);
         progress.is_clean()
     }

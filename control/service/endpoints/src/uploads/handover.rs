@@ -41,6 +41,8 @@ struct Held {
     content: SizedBlob,
     /// Some of the other members that have its content.
     holders: Vec<NodeId>,
+    /// Whether no other copy counts, or is as safe as this one.
+    is_last: bool,
 }
 
 /// Moves uploads away from this node, and takes those of others.
@@ -94,30 +96,32 @@ impl Handover {
             let local =
                 batch.iter().zip(stats).filter(|(_, stat)| stat.as_ref().is_some_and(|stat| stat.complete));
             let local = Vec::from_iter(local.map(|(object, _)| object.clone()));
-            let wanted = local.iter().map(|(_, content)| (as_blob(content.blob), 2)).collect();
+            let wanted: BTreeMap<_, _> =
+                local.iter().map(|(_, content)| (as_blob(content.blob), 2)).collect();
             let found = self.retention.locator.holders(&wanted).await;
+            let last =
+                self.retention.copies.without_other_copy(&Vec::from_iter(wanted.keys().copied())).await;
             for (record, content) in local {
+                let is_last = last.contains(&as_blob(content.blob));
                 let holders = Vec::from_iter(
                     found[&as_blob(content.blob)].nodes.iter().copied().filter(|holder| *holder != node),
                 );
-                if record.timestamp.node == node || holders.is_empty() || self.pins.contains(&content.blob) {
-                    held.push(Held { record, content, holders });
+                if record.timestamp.node == node || is_last || self.pins.contains(&content.blob) {
+                    held.push(Held { record, content, holders, is_last });
                 }
             }
         }
         Ok(held)
     }
 
-    /// Returns the names with objects that no other reachable member has.
+    /// Returns the names with objects of which this node has the last copy.
     ///
     /// # Errors
     /// velod does not respond.
     #[boxed]
     pub async fn last_copies(&self) -> Result<Vec<StoredItem>, UploadError> {
         let mut items = BTreeMap::<RefName, StoredItem>::new();
-        for Held { record, content, .. } in
-            self.held().await?.into_iter().filter(|held| held.holders.is_empty())
-        {
+        for Held { record, content, .. } in self.held().await?.into_iter().filter(|held| held.is_last) {
             let current = self.reader.bases.current(&record.name);
             let item = items.entry(record.name.clone()).or_insert_with(|| StoredItem {
                 owners: vec![velo_socket::Owner::Upload.to_string()],

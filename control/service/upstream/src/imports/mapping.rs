@@ -63,6 +63,10 @@ impl Statement for Attestation {
     const DOMAIN: &'static str = "velo second look at a URL, version 1";
 }
 
+fn depends_on(mapping: &Mapping, signed: &Signed, node: NodeId) -> bool {
+    mapping.attestations.iter().chain([signed]).any(|statement| statement.signer == node)
+}
+
 /// Signs, verifies, stores and distributes mappings.
 pub struct Mappings {
     velod: Velod,
@@ -160,6 +164,28 @@ impl Mappings {
         self.cluster.note_signed_download();
         let signed = self.cluster.identity.load().signer.sign(&mapping);
         (mapping, signed)
+    }
+
+    /// Returns the stored mappings that depend on the trust in a node.
+    pub(super) async fn signed_by(&self, node: NodeId) -> Result<Vec<Signed>, VelodError> {
+        self.unsaved.save().await?;
+        let stored = self.velod.metadata_scan(TABLE).await?;
+        let mappings = stored.iter().filter_map(|(_, value)| postcard::from_bytes::<Signed>(value).ok());
+        let depends = |signed: &Signed| {
+            signed.decode_unverified().is_ok_and(|mapping| depends_on(&mapping, signed, node))
+        };
+        Ok(mappings.filter(depends).collect())
+    }
+
+    /// Returns a trusted mapping with this node's signature in place of those of another node.
+    pub(super) fn sign_instead(&self, signed: &Signed, node: NodeId) -> Option<Mapped> {
+        let key = signed.decode_unverified::<Mapping>().ok()?.file.key();
+        let mut mapping =
+            self.verify(signed, &key).ok().filter(|mapping| depends_on(mapping, signed, node))?;
+        mapping.attestations.retain(|attestation| attestation.signer != node);
+        self.cluster.note_signed_download();
+        let signed = self.cluster.identity.load().signer.sign(&mapping);
+        Some((mapping, signed))
     }
 
     /// Lets the live view show the URL of a draft.

@@ -49,6 +49,7 @@ mod snapshot;
 mod stalls;
 mod state;
 mod strategy;
+mod succession;
 mod tree;
 mod unsaved;
 mod url_secrets;
@@ -111,6 +112,7 @@ use self::pull::Puller;
 use self::reader::ReadRequest;
 use self::shortage::Shortage;
 use self::slow_holders::SlowHolders;
+pub use self::succession::Succession;
 use self::wants::ALL_PIECES;
 use self::witnesses::Witnesses;
 use crate::access::RecordStore;
@@ -278,6 +280,8 @@ pub struct Imports {
     pub mappings: Arc<Mappings>,
     /// The nodes that store copies of mappings.
     pub witnesses: Arc<Witnesses>,
+    /// The mappings of nodes that leave.
+    pub succession: Arc<Succession>,
     /// This node's share of the rate limits.
     pub limit_share: Arc<LimitShare>,
     context: Arc<Context>,
@@ -309,6 +313,7 @@ impl Imports {
         let hosts = Hosts::new(cluster.clone());
         let egress = Egress::new(cluster.clone(), sources.clone(), hub_client.records.clone());
         let witnesses = Witnesses::new(hosts.clone(), mappings.clone());
+        let succession = Arc::new(Succession::new(cluster.clone(), mappings.clone(), witnesses.clone()));
         let shortage = Arc::new(Shortage::new(velod.clone()));
         let context = Arc::new(Context {
             velod: velod.clone(),
@@ -337,6 +342,7 @@ impl Imports {
         let downloads = Downloads::new(context.clone());
         let puller = Puller::new(velod, Box::new(transfers), mappings.clone());
         Self {
+            succession,
             imports: Mutex::default(),
             hub_url: hub,
             hub_client,

@@ -81,7 +81,6 @@ impl Witnesses {
     /// Stores mappings on this node with one flush, and sends them to their witnesses in the background.
     pub(super) async fn publish(self: &Arc<Self>, mappings: Vec<(Key, Signed)>) -> Result<(), VelodError> {
         self.mappings.store_all(&mappings).await?;
-        let this = Arc::clone(self);
         let assigned = self.assign(mappings.iter().map(|(key, _)| *key), WITNESSES);
         let requests: Vec<_> = assigned
             .into_iter()
@@ -89,12 +88,18 @@ impl Witnesses {
                 (node, positions.into_iter().map(|position| mappings[position].1.clone()).collect())
             })
             .collect();
+        self.send(requests);
+        Ok(())
+    }
+
+    /// Sends mappings to these members in the background.
+    pub(super) fn send(self: &Arc<Self>, requests: Vec<(NodeId, Vec<Signed>)>) {
+        let this = Arc::clone(self);
         velo_runtime::spawn(async move {
             let send =
                 |(node, mappings)| this.hosts.call(node, DownloadRequest::Store(mappings), READER_TIMEOUT);
             futures_util::stream::iter(requests).map(send).buffer_unordered(CONCURRENT_REQUESTS).count().await
         });
-        Ok(())
     }
 
     /// Signs and distributes the mapping of a file that was uploaded through this node.
