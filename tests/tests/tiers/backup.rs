@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::Value;
 use velo_tests::content::{assert_same, listing, many_files, random_file, same_file};
@@ -123,6 +124,7 @@ fn a_lost_cluster_comes_back_with_every_saved_version() {
     let [a, b, c] = &lost.nodes[..] else { unreachable!() };
     a.ok(&["backup", "add", "*"]);
     a.ok(&["ref", "keep", "models/", "--versions", "20"]);
+    a.ok(&["prefix", "set", "releases", "--quota", "1GB", "--immutable"]);
     (1..=MODELS).for_each(|version| site.put(a, "models/m", version));
     site.put_images(b);
     let uploads = [("runs/a:v1/small", vec![1; 100]), ("runs/a:v1/large", vec![2; 3 << 20])];
@@ -163,6 +165,12 @@ fn a_lost_cluster_comes_back_with_every_saved_version() {
     let url = format!("http://velo:{}@{}/team/code.git", b.token(), b.git().expect("an endpoint"));
     git(site.0.path(), &["clone", "--quiet", "--mirror", &url, "clone.git"]);
     assert_same_repository(author.dir(), &site.path("clone.git"));
+
+    site.put(a, "releases/r", 1);
+    assert!(
+        !a.run(&["put", text(&site.model(2)), "--name", "releases/r"]).status.success(),
+        "it is immutable"
+    );
 
     // The policy is back too, and a repeated restore undoes nothing.
     site.put(b, "models/m", MODELS + 1);
@@ -316,4 +324,101 @@ fn the_later_images_outlast_the_purge_of_their_base() {
     new.nodes[0].ok(&["backup", "restore"]);
     assert_eq!(saved_versions(&new.nodes[0], "vm"), [3, 2]);
     assert_gets(&new.nodes[0], "vm", &site.image(3));
+}
+
+#[test]
+fn a_cluster_that_has_gone_back_keeps_both_histories() {
+    let site = Site::new();
+    let mut cluster = site.cluster(1);
+    let node = &mut cluster.nodes[0];
+    node.ok(&["backup", "add", "m", "--ack"]);
+    site.put(node, "m", 1);
+    node.stop();
+    let archive = site.path("archive");
+    assert!(Command::new("cp").arg("-a").args([&node.dir, &archive]).status().expect("cp runs").success());
+    node.up(&[]);
+    (2..=3).for_each(|seed| site.put(node, "m", seed));
+    node.kill();
+    fs::remove_dir_all(&node.dir).expect("a directory");
+    assert!(Command::new("cp").arg("-a").args([&archive, &node.dir]).status().expect("cp runs").success());
+    node.up(&[]);
+    let warns = |node: &Node| String::from_utf8_lossy(&node.run(&["status"]).stdout).contains("has lost");
+    wait_until("the status warns", || warns(node));
+
+    site.put(node, "m", 4);
+    prune(node);
+    assert!(warns(node) && saved_versions(node, "m") == [2, 1]);
+    let lost = status(node, "m")["diverged"].clone();
+    drop(cluster);
+
+    let new = site.cluster(1);
+    let node = &new.nodes[0];
+    let old = node.json(&["backup", "restore"])["cluster"].as_str().expect("an id").to_owned();
+    node.ok(&["backup", "forget", &old, "--yes"]);
+    prune(node);
+    assert_gets(node, "m", &site.model(4));
+    for (index, seed) in [(0, 3), (1, 2)] {
+        assert_gets(node, lost[index]["id"].as_str().expect("an id"), &site.model(seed));
+    }
+    node.ok(&["ref", "keep", "m", "--versions", "1"]);
+    site.put(node, "m", 5);
+    prune(node);
+    assert_eq!([2, 3, 4, 5].map(|seed| site.object(seed, "own").is_some()), [false, false, false, true]);
+}
+
+#[test]
+fn a_restore_names_missing_objects_and_gives_existing_names_their_images() {
+    let site = Site::new();
+    let lost = site.cluster(1);
+    lost.nodes[0].ok(&["backup", "add", "*", "--ack"]);
+    site.put(&lost.nodes[0], "whole", 1);
+    site.put(&lost.nodes[0], "hurt", 2);
+    site.put_images(&lost.nodes[0]);
+    let image = status(&lost.nodes[0], "vm")["saved"][0]["id"].as_str().expect("an id").to_owned();
+    drop(lost);
+    fs::remove_file(site.object(2, "own").expect("an object")).expect("a file");
+
+    let new = site.cluster(1);
+    let node = &new.nodes[0];
+    site.put(node, "vm", 3);
+    for _ in 0..2 {
+        let restore = node.run(&["backup", "restore"]);
+        assert!(
+            !restore.status.success() && String::from_utf8_lossy(&restore.stdout).contains("lacks objects")
+        );
+    }
+    assert_eq!([&status(node, "whole")["state"], &status(node, "hurt")["state"]], ["saved", "damaged"]);
+    assert_gets(node, "whole", &site.model(1));
+    node.ok(&["ref", "set", "vm", &image]);
+    assert_gets(node, "vm", &site.image(3));
+}
+
+#[test]
+fn the_empty_mount_point_of_a_folder_takes_no_backup() {
+    let site = Site::new();
+    let cluster = site.cluster(2);
+    let [node, unaware] = &cluster.nodes[..] else { unreachable!() };
+    node.ok(&["backup", "add", "m", "--ack"]);
+    site.put(node, "m", 1);
+    let [origin, share] = ["origin", "share"].map(|name| site.path(name));
+    fs::rename(&origin, &share).and_then(|()| fs::create_dir(&origin)).expect("an empty folder");
+    let model = site.model(2);
+    for node in [unaware, node] {
+        for command in [
+            &["put", text(&model), "--origin"][..],
+            &["put", text(&model), "--name", "m"],
+            &["backup", "verify"],
+        ] {
+            let output = node.run(command);
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                !output.status.success() && error.contains("mount the shared folder"),
+                "{command:?}: {error}"
+            );
+        }
+    }
+    assert!(site.files().is_empty());
+    fs::rename(&share, &origin).expect("the share");
+    node.ok(&["backup", "wait", "m"]);
+    assert!(site.object(2, "own").is_some());
 }

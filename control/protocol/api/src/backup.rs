@@ -65,10 +65,13 @@ pub struct BackupName {
     pub version: Option<u64>,
     /// Its state.
     pub state: BackupState,
-    /// The reason for which it is behind, if that is a failure.
+    /// The reason for which it is not saved, if that is a failure or the backup is newer than the cluster.
     pub error: Option<String>,
     /// The versions that a restore brings back, the newest first.
     pub saved: Vec<SavedVersion>,
+    /// The saved versions that the cluster has lost, and whose numbers it has used again. Their ids stay readable.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub diverged: Vec<SavedVersion>,
 }
 
 /// A version in the origin.
@@ -142,7 +145,7 @@ pub struct RestoredName {
     pub versions: u64,
     /// Remarks for the user.
     pub warnings: Vec<String>,
-    /// The reason for which it was not restored.
+    /// The reason for which it was not restored, or not completely.
     pub error: Option<String>,
 }
 

@@ -74,6 +74,9 @@ pub enum BackupRequest {
     },
     /// Queries the callee's work on a name. [`BackupResponse::Attempt`].
     Query(RefName),
+    /// Asks whether the callee has seen content in the folder with this hash of its path. [`BackupResponse::Seen`].
+    /// Since 0.18.0.
+    HasSeenFolder([u8; 32]),
 }
 
 impl BackupRequest {
@@ -81,7 +84,7 @@ impl BackupRequest {
         match self {
             Self::Push(records) => records.len() <= BackupPolicy::PAGE_RECORDS,
             Self::Pull(digests) => digests.len() <= BackupPolicy::MAX_RECORDS,
-            Self::Save { .. } | Self::Query(_) => true,
+            Self::Save { .. } | Self::Query(_) | Self::HasSeenFolder(_) => true,
         }
     }
 }
@@ -106,4 +109,6 @@ pub enum BackupResponse {
     Policies(Vec<Signed>),
     /// The callee's work.
     Attempt(Attempt),
+    /// Whether it has.
+    Seen(bool),
 }

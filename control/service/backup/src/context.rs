@@ -84,7 +84,17 @@ impl Context {
             .iter()
             .map(|(names, rule, ..)| (names.clone(), *rule))
             .collect();
-        Settings { policies, rules }
+        let limits = self.core.access.prefixes.limits.lock();
+        let prefixes = limits.iter().map(|(prefix, limits, _)| (prefix.clone(), *limits)).collect();
+        drop(limits);
+        let replicated = self.core.rollouts.policies.list().into_iter().map(|policy| policy.names).collect();
+        Settings { policies, rules, prefixes, replicated }
+    }
+
+    /// Returns a number that changes with the settings that start no pass of the names.
+    pub(crate) fn setting_changes(&self) -> u64 {
+        let limits = self.core.access.prefixes.limits.lock().change_count();
+        limits + self.core.rollouts.policies.change_count()
     }
 
     /// Fails unless this node can list and write the backup.
@@ -99,6 +109,7 @@ impl Context {
     /// Writes the settings unless the origin has them. A bucket that lets nothing be overwritten still takes the versions.
     pub(crate) async fn save_settings(&self) {
         let save = async {
+            self.core.transfers.folder.confirm().await?;
             let key = settings_key(&self.cluster)?;
             if self.manifest.read(&key).await.unwrap_or(None) != Some(self.settings()) {
                 let _writing = self.settings_lock.lock().await;

@@ -10,11 +10,12 @@ use velo_peers::refs::{RefName, Value};
 /// The beginning of all these keys.
 pub(crate) const CLUSTERS: &str = "velo-backup-1/clusters/";
 
-/// The ends of the keys of an entry. A time follows [`RELEASED`].
+/// The ends of the keys of an entry. A time follows [`RELEASED`] and [`DIVERGED`].
 pub(crate) const RECORD: &str = "json";
 pub(crate) const SAVED: &str = "saved";
 pub(crate) const DAMAGED: &str = "damaged";
 pub(crate) const RELEASED: &str = "released-";
+pub(crate) const DIVERGED: &str = "diverged-";
 
 /// One attempt to back a version up.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +56,8 @@ impl Entry {
             nonce: u32::from_str_radix(fields.next()?, 16).ok()?,
             suffixes: vec![suffix.to_owned()],
         };
-        let is_known = [RECORD, SAVED, DAMAGED].contains(&suffix) || entry.released_ms().is_some();
+        let is_known = [RECORD, SAVED, DAMAGED].contains(&suffix)
+            || entry.released_ms().or(entry.diverged_ms()).is_some();
         (is_known && is_cluster_id(cluster) && entry.key(suffix) == key).then_some(entry)
     }
 
@@ -75,6 +77,8 @@ impl Entry {
                 .and_modify(|entry| entry.suffixes.extend_from_slice(&found.suffixes))
                 .or_insert(found);
         }
+        // Release 0.17.0 leaves this mark behind when it deletes an entry.
+        entries.retain(|_, entry| !entry.suffixes.iter().all(|suffix| suffix.starts_with(DIVERGED)));
         entries.into_values().collect()
     }
 
@@ -82,17 +86,31 @@ impl Entry {
         self.suffixes.iter().any(|own| own == suffix)
     }
 
+    fn time_of(&self, mark: &str) -> Option<u64> {
+        self.suffixes.iter().filter_map(|suffix| suffix.strip_prefix(mark)?.parse().ok()).min()
+    }
+
     pub(crate) fn released_ms(&self) -> Option<u64> {
-        self.suffixes.iter().filter_map(|suffix| suffix.strip_prefix(RELEASED)?.parse().ok()).min()
+        self.time_of(RELEASED)
+    }
+
+    /// Returns the time at which its cluster found that it belongs to another history of the name.
+    pub(crate) fn diverged_ms(&self) -> Option<u64> {
+        self.time_of(DIVERGED)
     }
 
     pub(crate) fn is_released(&self) -> bool {
         self.released_ms().is_some()
     }
 
-    /// Returns whether a restore brings it back.
+    /// Returns whether its objects are in the origin, and stay there.
     pub(crate) fn is_saved(&self) -> bool {
         self.has(RECORD) && self.has(SAVED) && !self.is_released()
+    }
+
+    /// Returns whether a restore brings it back as a version of its name.
+    pub(crate) fn is_in_history(&self) -> bool {
+        self.is_saved() && self.diverged_ms().is_none()
     }
 
     pub(crate) fn value(&self) -> Value {
@@ -106,9 +124,17 @@ impl Entry {
 
 /// Returns one saved entry for each version of a name, the newest first.
 pub(crate) fn saved(entries: &[Entry]) -> Vec<&Entry> {
-    let mut saved = Vec::from_iter(entries.iter().filter(|entry| entry.is_saved()));
+    let mut saved = Vec::from_iter(entries.iter().filter(|entry| entry.is_in_history()));
     saved.dedup_by_key(|entry| entry.version);
     saved
+}
+
+/// Returns one entry for each saved version of the other histories of a name.
+pub(crate) fn diverged(entries: &[Entry]) -> Vec<&Entry> {
+    let mut diverged =
+        Vec::from_iter(entries.iter().filter(|entry| entry.is_saved() && !entry.is_in_history()));
+    diverged.dedup_by_key(|entry| entry.value());
+    diverged
 }
 
 /// Splits entries into those of each name.
@@ -139,11 +165,16 @@ mod tests {
             (8, "saved"),
             (8, "released-5"),
             (7, "saved"),
+            (5, "json"),
+            (5, "saved"),
+            (5, "diverged-6"),
+            (4, "diverged-6"),
             (6, "json.bak"),
         ];
         let keys = keys.map(|(version, suffix)| format!("{}.{suffix}", stem(version)));
         let entries = Entry::of_keys(keys.iter().map(String::as_str));
-        assert_eq!(entries.len(), 5);
+        assert_eq!(entries.len(), 6);
+        assert_eq!(Vec::from_iter(diverged(&entries).iter().map(|entry| entry.version)), [5]);
         assert_eq!(
             Vec::from_iter(saved(&entries).into_iter().map(Entry::label)),
             ["a/names/b.c:d@10", "a/names/b.c:d@9"]

@@ -7,10 +7,11 @@
 //! | `context`, `objects` | the services below; the objects of a version |
 //! | `versions` | decides which versions belong into the backup, and which are released |
 //! | `save`, `tasks`, `scheduler` | back one name up; on the right node; for all names with a policy |
-//! | `status`, `restore`, `verify`, `prune` | the commands |
+//! | `status`, `restore`, `settings`, `verify`, `prune` | the commands |
 //!
 //! **Invariant:** a version is marked as saved only after the origin has confirmed each of its objects, and those are
-//! deleted only after it was marked as released. No mark is taken back, so nodes and clusters need no coordination.
+//! deleted only after it was marked as released. Only a recorded rule, removal or purge releases it, or `forget`. No mark
+//! is taken back, so nodes and clusters need no coordination.
 #![forbid(unsafe_code)]
 
 mod context;
@@ -23,6 +24,7 @@ mod record;
 mod restore;
 mod save;
 mod scheduler;
+mod settings;
 mod status;
 mod tasks;
 mod verify;
@@ -69,16 +71,16 @@ impl Backups {
         });
     }
 
-    /// Describes the names that this node fails to back up in time.
-    pub fn problem(&self) -> Option<String> {
-        self.0.problem()
+    /// Describes a missing origin, and the names whose backup is late or ahead of the cluster.
+    pub fn problems(&self) -> Vec<String> {
+        self.0.problems()
     }
 
     /// Sets or removes a policy. Setting one fails if this node cannot write to the origin.
     #[boxed]
     pub async fn set_policy(&self, names: NamePattern, policy: Option<BackupPolicy>) -> Result<(), Failure> {
         if policy.is_some() {
-            self.0.context()?.check_access().await?;
+            self.0.confirmed_context().await?.check_access().await?;
         }
         self.0.core.backup.policies.set(names, policy).await?;
         if let Ok(context) = self.0.context() {
@@ -124,13 +126,13 @@ impl Backups {
     /// Lists the clusters that have a backup.
     #[boxed]
     pub async fn clusters(&self) -> Result<Vec<BackupCluster>, Failure> {
-        status::clusters(self.0.context()?).await
+        status::clusters(self.0.confirmed_context().await?).await
     }
 
     /// Releases all versions of another cluster.
     #[boxed]
     pub async fn forget(&self, cluster: &str) -> Result<(), Failure> {
-        versions::release_cluster(self.0.context()?, cluster).await
+        versions::release_cluster(self.0.confirmed_context().await?, cluster).await
     }
 
     /// Restores names from the backup of a cluster.
@@ -141,7 +143,7 @@ impl Backups {
         names: Vec<RefName>,
         dry_run: bool,
     ) -> Result<Vec<RestoredName>, Failure> {
-        restore::names(self.0.context()?, cluster, names, dry_run).await
+        restore::names(self.0.confirmed_context().await?, cluster, names, dry_run).await
     }
 
     /// Checks the saved versions of a name, and repairs them. `is_quick` compares only sizes.
@@ -152,7 +154,7 @@ impl Backups {
         is_quick: bool,
         dry_run: bool,
     ) -> Result<BackupCheck, Failure> {
-        let check = verify::name(self.0.context()?, name, is_quick, dry_run).await?;
+        let check = verify::name(self.0.confirmed_context().await?, name, is_quick, dry_run).await?;
         if !dry_run && !check.damaged.is_empty() && self.0.core.backup.policy(name).is_some() {
             // The responsible node raises the alert.
             self.0.request(name, 0).await;
@@ -163,13 +165,13 @@ impl Backups {
     /// Deletes the objects that only those versions need which were released at least `min_age_ms` ago.
     #[boxed]
     pub async fn prune(&self, min_age_ms: u64, dry_run: bool) -> Result<OriginRemoval, Failure> {
-        prune::released(self.0.context()?, min_age_ms, dry_run).await
+        prune::released(self.0.confirmed_context().await?, min_age_ms, dry_run).await
     }
 
     /// Saves the images that build on this content without it, so that a purge can erase it.
     #[boxed]
     pub async fn detach(&self, ids: &BTreeSet<ObjectId>) -> Result<(), Failure> {
-        prune::detach(self.0.context()?, ids).await
+        prune::detach(self.0.confirmed_context().await?, ids).await
     }
 
     /// Deletes the objects of purged content that nothing else needs. `name` is purged with all its versions.
@@ -180,7 +182,7 @@ impl Backups {
         ids: &BTreeSet<ObjectId>,
         dry_run: bool,
     ) -> Result<OriginRemoval, Failure> {
-        prune::purged(self.0.context()?, name, ids, dry_run).await
+        prune::purged(self.0.confirmed_context().await?, name, ids, dry_run).await
     }
 }
 

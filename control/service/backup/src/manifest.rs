@@ -10,7 +10,7 @@ use velo_origin_client::Storage;
 use velo_peers::retention::NamePattern;
 use velo_runtime::now_ms;
 
-use crate::entry::{CLUSTERS, Entry, RECORD, RELEASED, is_cluster_id};
+use crate::entry::{CLUSTERS, DIVERGED, Entry, RECORD, RELEASED, is_cluster_id};
 use crate::record::Record;
 
 /// Maximum size of a document. It holds three million objects.
@@ -80,6 +80,10 @@ impl Manifest {
 
     pub(crate) async fn release(&self, entry: &Entry) -> Result<(), Failure> {
         self.mark(entry, &format!("{RELEASED}{}", now_ms())).await
+    }
+
+    pub(crate) async fn mark_diverged(&self, entry: &Entry, time_ms: u64) -> Result<(), Failure> {
+        self.mark(entry, &format!("{DIVERGED}{time_ms}")).await
     }
 
     /// Deletes a released entry. That mark goes last, so that an interruption does not bring the entry back.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, ObjectId};
+use velo_peers::access::{Limits, Scope};
 use velo_peers::backup::BackupPolicy;
 use velo_peers::retention::{NamePattern, Rule};
 use velo_peers::versions::{Link, Name};
@@ -69,6 +70,11 @@ impl Record {
 pub(crate) struct Settings {
     pub(crate) policies: BTreeMap<NamePattern, BackupPolicy>,
     pub(crate) rules: BTreeMap<NamePattern, Rule>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) prefixes: BTreeMap<Scope, Limits>,
+    /// The names and prefixes with a policy of `velo replicate`. A restore only lists them, because they suit the old nodes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) replicated: BTreeSet<NamePattern>,
 }
 
 #[cfg(test)]
@@ -88,6 +94,9 @@ mod tests {
         round_trip::<Record>(&record.replace("ID", &"0a".repeat(32)));
         round_trip::<Settings>(
             r#"{"policies":{"a/*":{"ack":true}},"rules":{"a/b":{"versions":3,"age_ms":0}}}"#,
+        );
+        round_trip::<Settings>(
+            r#"{"policies":{},"rules":{},"prefixes":{"a":{"quota_bytes":5,"is_immutable":true}},"replicated":["a/*"]}"#,
         );
     }
 }

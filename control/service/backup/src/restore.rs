@@ -2,18 +2,19 @@
 //!
 //! This cluster gets entries of its own for the same objects, so that the other one cannot release them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use velo_api::RestoredName;
-use velo_object::{Failure, FailureCode};
-use velo_peers::backup::BackupPolicy;
+use velo_object::{Failure, FailureCode, SizedBlob};
 use velo_peers::refs::RefName;
 use velo_peers::repository::RepositoryName;
 use velo_peers::retention::NamePattern;
 
 use crate::context::{Context, for_all};
 use crate::entry::{self, DAMAGED, Entry, RECORD, SAVED};
-use crate::manifest::{nonce, settings_key};
-use crate::record::{Record, Settings, Step};
-use crate::{objects, versions};
+use crate::manifest::nonce;
+use crate::record::{Hex, Record, Step};
+use crate::{objects, settings, versions};
 
 struct Restore<'a> {
     context: &'a Context,
@@ -41,17 +42,16 @@ pub(crate) async fn names(
             checked => restore.may_write = checked.map(|()| true)?,
         }
     }
-    restore.settings(&names, &mut warnings).await?;
+    let target = settings::Target { dry_run, may_write: restore.may_write };
+    settings::restore(context, cluster, &names, target, &mut warnings).await?;
     let restore = &restore;
     let restored = for_all(names, |name| async move {
-        let mut warnings = Vec::new();
-        let result = restore.name(&name, &mut warnings).await;
-        Ok(RestoredName {
-            name: name.into(),
-            versions: *result.as_ref().unwrap_or(&0),
-            warnings,
-            error: result.err().map(|failure| failure.message),
-        })
+        let mut report =
+            RestoredName { name: name.to_string(), versions: 0, warnings: Vec::new(), error: None };
+        if let Err(failure) = restore.name(&name, &mut report).await {
+            report.error = Some(failure.message);
+        }
+        Ok(report)
     });
     let mut restored = restored.await?;
     if let Some(first) = restored.first_mut() {
@@ -60,137 +60,168 @@ pub(crate) async fn names(
     Ok(restored)
 }
 
+/// A saved version, with what the origin has of it.
+struct Inspected {
+    entry: Entry,
+    /// `None` if it is damaged. The key has the id, which is enough for all but an image.
+    record: Option<Record>,
+    lacks_objects: bool,
+}
+
 impl Restore<'_> {
-    /// Sets the rules and policies of the missing names, unless the cluster has its own for the same patterns.
-    async fn settings(&self, names: &[RefName], warnings: &mut Vec<String>) -> Result<(), Failure> {
-        let core = &self.context.core;
-        let saved: Settings = match self.context.manifest.read(&settings_key(self.cluster)?).await {
-            Ok(None) | Err(Failure { code: FailureCode::Mismatch, .. }) => {
-                warnings.push("the backup has no readable rules and policies: set them again".to_owned());
-                return Ok(());
+    async fn entries(&self, name: &RefName) -> Result<Vec<Entry>, Failure> {
+        self.context.manifest.entries(self.cluster, Some(&NamePattern::exactly(name))).await
+    }
+
+    async fn name(&self, name: &RefName, report: &mut RestoredName) -> Result<(), Failure> {
+        let context = self.context;
+        let entries = self.entries(name).await?;
+        let saved = entry::saved(&entries);
+        let diverged = entry::diverged(&entries);
+        let newest = *saved
+            .first()
+            .ok_or_else(|| Failure::new(FailureCode::NotFound, "the backup has no version of it"))?;
+        let current = versions::current(&context.core, name);
+        report.warnings.extend(diverged.iter().map(|entry| {
+            format!(
+                "{} ({}) is of another history of the name, and stays out of its log",
+                entry.label(),
+                entry.id
+            )
+        }));
+        if let Some(repository) = RepositoryName::from_log_name(name) {
+            if current.is_none_or(|current| current.id.is_none()) {
+                self.repository(&repository, newest, report).await?;
             }
-            saved => saved?.unwrap_or_default(),
-        };
-        let own = self.context.settings();
-        let is_needed = |pattern: &NamePattern| {
-            names.iter().any(|name| pattern.covers(name) && versions::current(core, name).is_none())
-        };
-        for (pattern, rule) in saved.rules {
-            if !is_needed(&pattern) || own.rules.contains_key(&pattern) {
-                continue;
+            return Ok(());
+        }
+        let inspected = self.inspect(saved.iter().chain(&diverged).copied(), &mut report.warnings).await?;
+        // An image is readable by its id only through its chain, so an existing name needs that too.
+        for record in inspected.iter().filter(|_| !self.dry_run).flat_map(|version| &version.record) {
+            context
+                .core
+                .replication
+                .publish_links(record.chain.iter().copied().map(Step::link).collect())
+                .await;
+        }
+        match current {
+            Some(current) if current.id == Some(newest.id) => {}
+            Some(current) => {
+                let state = if current.id.is_some() { "has other content" } else { "was removed" };
+                report.warnings.push(format!(
+                    "`{name}` {state} in this cluster: `velo ref set {name} {}` takes that of the backup",
+                    newest.id
+                ));
             }
-            if core
-                .names
-                .refs()
-                .iter_live()
-                .any(|state| pattern.covers(state.name()) && BackupPolicy::can_cover(state.name()))
-            {
-                warnings.push(format!("the rule for `{pattern}` would release versions of existing names, so it is left out: see `velo ref keep`"));
-            } else if !self.dry_run {
-                core.retention.history.rules.set(pattern, Some(rule)).await?;
+            None => {
+                if !self.dry_run {
+                    self.copy_entries(name, &inspected).await?;
+                    context
+                        .core
+                        .names
+                        .restore_ref(name, saved.iter().map(|entry| entry.value()).collect())
+                        .await?;
+                }
+                report.versions = saved.len() as u64;
             }
         }
-        for (pattern, policy) in saved.policies {
-            if self.may_write && is_needed(&pattern) && !own.policies.contains_key(&pattern) {
-                core.backup.policies.set(pattern, Some(policy)).await?;
-            }
+        let lacking = inspected.iter().filter(|version| version.lacks_objects);
+        let numbers = Vec::from_iter(lacking.map(|version| version.entry.version.to_string()));
+        if !numbers.is_empty() {
+            report.error = Some(format!(
+                "the origin lacks objects of version {}: copy them back or put the content again, and run `velo backup verify`",
+                numbers.join(", ")
+            ));
         }
         Ok(())
     }
 
-    async fn saved(&self, name: &RefName) -> Result<Vec<Entry>, Failure> {
-        let entries = self.context.manifest.entries(self.cluster, Some(&NamePattern::exactly(name))).await?;
-        Ok(entry::saved(&entries).into_iter().cloned().collect())
-    }
-
-    /// Returns the number of restored versions.
-    async fn name(&self, name: &RefName, warnings: &mut Vec<String>) -> Result<u64, Failure> {
-        let context = self.context;
-        let repository = RepositoryName::from_log_name(name);
-        let mut saved = self.saved(name).await?;
-        saved.truncate(if repository.is_some() { 1 } else { usize::MAX });
-        let newest = saved
-            .first()
-            .ok_or_else(|| Failure::new(FailureCode::NotFound, "the backup has no version of it"))?;
-        match versions::current(&context.core, name) {
-            Some(current) if current.id.is_some() || repository.is_none() => {
-                if current.id != Some(newest.id) && repository.is_none() {
-                    let state = if current.id.is_some() { "has other content" } else { "was removed" };
-                    warnings.push(format!(
-                        "`{name}` {state} in this cluster: `velo ref set {name} {}` takes that of the backup",
-                        newest.id
-                    ));
-                }
-                return Ok(0);
-            }
-            _ => {}
-        }
-        warnings.extend(
-            saved
-                .iter()
-                .filter(|entry| entry.has(DAMAGED))
-                .map(|entry| format!("the backup of {} is damaged", entry.label())),
-        );
-        match repository {
-            _ if self.dry_run => {}
-            Some(repository) => {
-                let blobs = Vec::from_iter(context.manifest.record(newest).await?.blobs());
-                for_all(blobs, |blob| objects::fetch(context, blob)).await?;
-                context.repositories.backups.restore(&repository, newest.id.blob).await?;
-            }
-            None => self.versions(name, &saved, warnings).await?,
-        }
-        Ok(saved.len() as u64)
-    }
-
-    async fn versions(
+    async fn repository(
         &self,
-        name: &RefName,
-        saved: &[Entry],
-        warnings: &mut Vec<String>,
+        repository: &RepositoryName,
+        newest: &Entry,
+        report: &mut RestoredName,
     ) -> Result<(), Failure> {
-        let Context { core, manifest, cluster, .. } = self.context;
-        let own = &self.context.own_entries(name).await?;
-        let copy = |source: Entry| async move {
-            let record = match manifest.record(&source).await {
-                // The key has the id, which is enough for all but an image.
-                Err(failure) if failure.code == FailureCode::Mismatch => return Ok(Err(failure)),
-                record => record?,
-            };
-            let is_needed = self.may_write
-                && !own.iter().any(|entry| entry.is_saved() && entry.value() == source.value());
-            let copy = is_needed.then(|| Entry { cluster: cluster.clone(), nonce: nonce(), ..source });
-            if let Some(copy) = &copy {
-                manifest.write(&copy.key(RECORD), &record).await?;
-            }
-            let Record { chain, .. } = record;
-            Ok(Ok((copy, chain)))
-        };
-        let mut copies = Vec::new();
-        for copied in for_all(saved.to_vec(), copy).await? {
-            match copied {
-                Ok((copy, chain)) => {
-                    copies.extend(copy);
-                    core.replication.publish_links(chain.into_iter().map(Step::link).collect()).await;
-                }
-                Err(failure) => warnings.push(failure.message),
-            }
+        let context = self.context;
+        report
+            .warnings
+            .extend(newest.has(DAMAGED).then(|| format!("the backup of {} is damaged", newest.label())));
+        if !self.dry_run {
+            let blobs = Vec::from_iter(context.manifest.record(newest).await?.blobs());
+            for_all(blobs, |blob| objects::fetch(context, blob)).await?;
+            context.repositories.backups.restore(repository, newest.id.blob).await?;
         }
+        report.versions = 1;
+        Ok(())
+    }
+
+    /// Reads the records, and asks the origin for each of their objects. A mark shows only what was there once.
+    async fn inspect(
+        &self,
+        entries: impl Iterator<Item = &Entry>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<Inspected>, Failure> {
+        let context = self.context;
+        let read = |entry: Entry| async move {
+            match context.manifest.record(&entry).await {
+                Err(failure) if failure.code == FailureCode::Mismatch => Ok((entry, Err(failure))),
+                record => Ok((entry, Ok(record?))),
+            }
+        };
+        let records = for_all(entries.cloned().collect(), read).await?;
+        let listed: BTreeMap<Hex, u64> =
+            records.iter().flat_map(|(_, record)| record).flat_map(|record| record.objects.clone()).collect();
+        let check = |(id, size_bytes): (Hex, u64)| async move {
+            let spaces =
+                objects::lacking_spaces(context, SizedBlob { blob: id.0, size_bytes }, false).await?;
+            Ok((!spaces.is_empty()).then_some(id))
+        };
+        let lacking =
+            BTreeSet::from_iter(for_all(Vec::from_iter(listed), check).await?.into_iter().flatten());
+        let inspect = |(entry, record): (Entry, Result<Record, Failure>)| {
+            warnings
+                .extend(entry.has(DAMAGED).then(|| format!("the backup of {} is damaged", entry.label())));
+            let record = record.map_err(|failure| warnings.push(failure.message)).ok();
+            let lacks_objects =
+                record.iter().flat_map(|record| record.objects.keys()).any(|id| lacking.contains(id));
+            Inspected { entry, record, lacks_objects }
+        };
+        Ok(records.into_iter().map(inspect).collect())
+    }
+
+    /// Gives this cluster its own entries for these versions.
+    async fn copy_entries(&self, name: &RefName, inspected: &[Inspected]) -> Result<(), Failure> {
+        let Context { manifest, cluster, .. } = self.context;
+        let own = self.context.own_entries(name).await?;
+        let is_needed = |version: &&Inspected| {
+            self.may_write
+                && !own.iter().any(|entry| entry.is_saved() && entry.value() == version.entry.value())
+        };
+        let copies = Vec::from_iter(inspected.iter().filter(is_needed).filter_map(|version| {
+            let copy = Entry { cluster: cluster.clone(), nonce: nonce(), ..version.entry.clone() };
+            Some((copy, version.record.clone()?, version.lacks_objects))
+        }));
+        for_all(copies.clone(), |(copy, record, _)| async move {
+            manifest.write(&copy.key(RECORD), &record).await
+        })
+        .await?;
         // A source that is still not released has protected its objects until the copy did.
-        let remaining = self.saved(name).await?;
-        if !saved.iter().all(|entry| remaining.contains(entry)) {
+        let remaining = self.entries(name).await?;
+        if !inspected.iter().all(|version| remaining.contains(&version.entry)) {
             return Err(Failure::new(
                 FailureCode::Conflict,
                 "the other cluster has just released one of its versions: try again",
             ));
         }
-        for_all(copies, |copy| async move {
-            if copy.has(DAMAGED) {
+        let mark = |(copy, _, lacks_objects): (Entry, Record, bool)| async move {
+            if lacks_objects || copy.has(DAMAGED) {
                 manifest.mark(&copy, DAMAGED).await?;
             }
+            if let Some(time_ms) = copy.diverged_ms() {
+                manifest.mark_diverged(&copy, time_ms).await?;
+            }
             manifest.mark(&copy, SAVED).await
-        })
-        .await?;
-        Ok(core.names.restore_ref(name, saved.iter().map(Entry::value).collect()).await?)
+        };
+        for_all(copies, mark).await.map(drop)
     }
 }

@@ -1,7 +1,7 @@
 //! Brings the backup of one name up to date.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,13 +10,15 @@ use velo_peers::refs::{RefName, Value};
 use velo_runtime::{boxed, now_ms};
 
 use crate::context::{Context, for_all};
-use crate::entry::{DAMAGED, Entry, RECORD, SAVED};
+use crate::entry::{self, DAMAGED, Entry, RECORD, SAVED};
 use crate::manifest::nonce;
-use crate::record::{Hex, Record};
+use crate::record::{Hex, Record, Step};
 use crate::{objects, versions};
 
 /// The interval at which an upload checks that its version was not removed or purged.
 const WITHDRAWAL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which the node's status reports that a name has got a second history.
+const DIVERGENCE_WARNING_MS: u64 = 7 * 86_400_000;
 
 /// The state that the passes for one name share.
 #[derive(Default)]
@@ -25,6 +27,8 @@ pub(crate) struct Progress {
     pub(crate) total_bytes: AtomicU64,
     /// The earlier versions that no node had. They are not tried with each new version.
     pub(crate) unavailable: Mutex<HashSet<ObjectId>>,
+    /// Whether the backup has versions that the cluster has lost, and the operator may not know that yet.
+    pub(crate) has_lost_versions: AtomicBool,
 }
 
 /// Saves the kept versions, and releases the others. A name without a policy gets only its current version saved.
@@ -40,7 +44,7 @@ pub(crate) async fn name(context: &Context, name: &RefName, progress: &Progress)
         let Some(id) = value.id.filter(|id| age == 0 || !progress.unavailable.lock().contains(id)) else {
             continue;
         };
-        if entries.iter().any(|entry| entry.is_saved() && entry.value() == *value) {
+        if entries.iter().any(|entry| entry.is_in_history() && entry.value() == *value) {
             continue;
         }
         let entry = Entry {
@@ -69,6 +73,9 @@ pub(crate) async fn name(context: &Context, name: &RefName, progress: &Progress)
     if !wanted.is_empty() {
         context.save_settings().await;
     }
+    if note_lost_versions(context, name, &entries, progress).await? {
+        entries = context.own_entries(name).await?;
+    }
     let mut is_finished = progress.unavailable.lock().is_empty();
     if !versions::obsolete(core, &entries, now_ms()).is_empty() {
         match versions::confirm(core).await {
@@ -86,6 +93,40 @@ pub(crate) async fn name(context: &Context, name: &RefName, progress: &Progress)
         ));
     }
     result.map(|()| is_finished)
+}
+
+/// Makes the saved versions that the cluster does not know readable, and marks those of another history. Returns whether
+/// it has marked any.
+async fn note_lost_versions(
+    context: &Context,
+    name: &RefName,
+    entries: &[Entry],
+    progress: &Progress,
+) -> Result<bool, Failure> {
+    let known = context.core.retention.history.local(name);
+    let Some(current) = known.first() else { return Ok(false) };
+    let diverging = versions::diverging(&known, entries);
+    let mut lost = entry::saved(entries);
+    lost.retain(|entry| entry.version > current.version);
+    lost.extend(&diverging);
+    let is_recent =
+        |entry: &&Entry| entry.diverged_ms() > Some(now_ms().saturating_sub(DIVERGENCE_WARNING_MS));
+    let has_lost = !lost.is_empty() || entry::diverged(entries).iter().any(is_recent);
+    progress.has_lost_versions.store(has_lost && current.id.is_some(), Relaxed);
+    for entry in lost {
+        // A verification reports a damaged record.
+        let chain = context.manifest.record(entry).await.map(|record| record.chain).unwrap_or_default();
+        context.core.replication.publish_links(chain.into_iter().map(Step::link).collect()).await;
+    }
+    // Until the cluster's own history is saved, a restore is better served by the other.
+    if !entries.iter().any(|entry| entry.is_in_history() && entry.value() == *current) {
+        return Ok(false);
+    }
+    for entry in &diverging {
+        tracing::warn!(version = entry.label(), id = %entry.id, "the backup keeps a version that the cluster has lost");
+        context.manifest.mark_diverged(entry, now_ms()).await?;
+    }
+    Ok(!diverging.is_empty())
 }
 
 async fn until_withdrawn(context: &Context, name: &RefName, value: &Value) {
@@ -151,6 +192,11 @@ async fn write(
         objects::write(context, spaces, id.0, &progress.done_bytes).await
     })
     .await?;
+    context.core.transfers.folder.confirm().await?;
+    // This is a new entry of a version that is saved again.
+    if let Some(time_ms) = entry.diverged_ms() {
+        context.manifest.mark_diverged(&entry, time_ms).await?;
+    }
     context.manifest.mark(&entry, SAVED).await?;
     tracing::info!(name = %entry.name, version = entry.version, "backed up a version");
     Ok(())

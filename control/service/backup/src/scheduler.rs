@@ -61,6 +61,19 @@ fn scan(tasks: &Tasks) -> VecDeque<RefName> {
     due.into()
 }
 
+/// Saves changed settings on each node that has names to back up. Each pass repeats a failure.
+async fn save_settings_loop(tasks: &Tasks) {
+    let Ok(context) = tasks.context() else { return };
+    let mut saved = context.setting_changes();
+    loop {
+        velo_runtime::tick(SCAN_INTERVAL).await;
+        let changes = context.setting_changes();
+        if std::mem::replace(&mut saved, changes) != changes && !tasks.names.lock().is_empty() {
+            context.save_settings().await;
+        }
+    }
+}
+
 pub(crate) async fn run(tasks: Arc<Tasks>) {
     let queue = Mutex::new(VecDeque::new());
     let scanned = Notify::new();
@@ -83,5 +96,5 @@ pub(crate) async fn run(tasks: Arc<Tasks>) {
             }
         }
     };
-    tokio::join!(scanning, starting);
+    tokio::join!(scanning, starting, save_settings_loop(&tasks));
 }

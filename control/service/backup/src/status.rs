@@ -22,7 +22,7 @@ pub(crate) async fn view(
     cluster: Option<&str>,
     only: Option<&NamePattern>,
 ) -> Result<BackupView, Failure> {
-    let context = tasks.context()?;
+    let context = tasks.confirmed_context().await?;
     let cluster = cluster.unwrap_or(&context.cluster);
     let is_own = cluster == context.cluster;
     let entries = context.manifest.entries(cluster, only).await?;
@@ -49,7 +49,7 @@ pub(crate) async fn view(
             node if node == context.core.node => Some(tasks.attempt(name)),
             node => tasks.ask(node, BackupRequest::Query(name.clone())).await,
         };
-        view.error = attempt.and_then(|attempt| Some(attempt.failure?.message));
+        view.error = attempt.and_then(|attempt| Some(attempt.failure?.message)).or(view.error.take());
         Ok(())
     })
     .await?;
@@ -82,11 +82,20 @@ fn describe(context: &Context, name: &RefName, entries: &[Entry], is_own: bool) 
         id: entry.id.to_string(),
         written_ms: entry.written_ms,
     };
+    let is_ahead = |newest: &&&Entry| current.as_ref().is_none_or(|current| current.version < newest.version);
+    let error = saved.first().filter(is_ahead).map(|newest| match current {
+        Some(_) => format!(
+            "the backup is newer than this cluster: `velo ref set {name} {}` takes its version",
+            newest.id
+        ),
+        None => format!("this cluster lacks the name: `velo backup restore {name}` brings it back"),
+    });
     BackupName {
         name: name.to_string(),
         version: current.filter(|value| value.id.is_some()).map(|value| value.version),
         state,
-        error: None,
+        error,
+        diverged: entry::diverged(entries).into_iter().map(version).collect(),
         saved: saved.into_iter().map(version).collect(),
     }
 }

@@ -109,6 +109,12 @@ impl Tasks {
         })
     }
 
+    /// Like [`Self::context`], but also fails for the empty mount point of a shared folder.
+    pub(crate) async fn confirmed_context(&self) -> Result<&Context, Failure> {
+        self.core.transfers.folder.confirm().await?;
+        self.context()
+    }
+
     pub(crate) fn change_count(&self) -> u64 {
         let rules = self.core.retention.history.rules.lock().change_count();
         let policies = self.core.backup.policies.lock().change_count();
@@ -177,10 +183,11 @@ impl Tasks {
     ) -> Result<bool, Failure> {
         use FailureCode::{Denied, Full, NoRoute, Unconfigured};
         let is_of_node = |failure: &Failure| matches!(failure.code, Denied | Full | NoRoute | Unconfigured);
-        let mut failure = match async { save::name(self.context()?, name, progress).await }.await {
-            Err(failure) if may_pass_on && is_of_node(&failure) => failure,
-            result => return result,
-        };
+        let mut failure =
+            match async { save::name(self.confirmed_context().await?, name, progress).await }.await {
+                Err(failure) if may_pass_on && is_of_node(&failure) => failure,
+                result => return result,
+            };
         self.names.lock().entry(name.clone()).or_default().is_passed_on = true;
         let mut others = ranked(name, &self.members());
         others.retain(|node| *node != self.core.node);
@@ -279,15 +286,20 @@ impl Tasks {
         })
     }
 
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn problems(&self) -> Vec<String> {
         let names = self.names.lock();
         let is_late = |task: &Task| {
             task.behind_since.is_some_and(|since| self.obstacle(task).is_some() || since.elapsed() > MAX_LAG)
         };
-        let count = names.values().filter(|task| is_late(task)).count();
-        (count > 0).then(|| {
-            format!("the backup is behind for {count} of the names: `velo backup status` gives the reasons")
-        })
+        let late = names.values().filter(|task| is_late(task)).count();
+        let lost = names.values().filter(|task| task.progress.has_lost_versions.load(Relaxed)).count();
+        let late = (late > 0).then(|| {
+            format!("the backup is behind for {late} of the names: `velo backup status` gives the reasons")
+        });
+        let lost = (lost > 0).then(|| {
+            format!("the backup has versions that this cluster has lost, for {lost} of the names: see `velo backup status`")
+        });
+        [self.core.transfers.folder.problem(), late, lost].into_iter().flatten().collect()
     }
 }
 

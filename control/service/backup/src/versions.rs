@@ -1,4 +1,8 @@
 //! Decides which versions belong into the backup, and which are released.
+//!
+//! A cluster can go back: a node returns from an archive, or the only node with the newest versions is lost. The backup then
+//! has versions that the cluster does not know, and the cluster gives their numbers to new ones. These are two *histories*
+//! of the name. The cluster's ignorance releases neither.
 
 use std::collections::HashSet;
 
@@ -6,10 +10,10 @@ use velo_core::Core;
 use velo_core::sync::confirm;
 use velo_object::{Failure, ObjectId};
 use velo_order::Order as _;
-use velo_peers::refs::{RefName, Value, is_internal};
+use velo_peers::refs::{HISTORY, RefName, Value, is_internal};
 
 use crate::context::{Context, for_all};
-use crate::entry::{self, Entry};
+use crate::entry::Entry;
 
 /// Returns the last version or removal of a name.
 pub(crate) fn current(core: &Core, name: &RefName) -> Option<Value> {
@@ -36,6 +40,20 @@ pub(crate) async fn confirm(core: &Core) -> Result<u64, Failure> {
     Ok(time.map_err(Failure::unavailable)?.map_or(0, |time| time.earliest_ms))
 }
 
+/// Returns the unmarked entries of one name that the cluster's versions contradict. `known` has those, the newest first.
+pub(crate) fn diverging<'a>(known: &[Value], entries: &'a [Entry]) -> Vec<&'a Entry> {
+    // Only the record of a name has no gaps.
+    let known = &known[..known.len().min(HISTORY)];
+    let is_unknown = |entry: &&Entry| entry.is_in_history() && !known.contains(&entry.value());
+    let mut unknown = Vec::from_iter(entries.iter().filter(is_unknown));
+    let contradicts = |own: &Value, entry: &Entry| {
+        entry.version == own.version || entry.version > own.version && entry.written_ms < own.written_ms
+    };
+    let fork = known.iter().rev().find(|own| unknown.iter().any(|entry| contradicts(own, entry)));
+    unknown.retain(|entry| fork.is_some_and(|fork| entry.version >= fork.version));
+    unknown
+}
+
 /// Returns the entries of one name that are no longer needed. A rule counts only saved versions, so that a backup that
 /// is behind does not shrink.
 pub(crate) fn obsolete(core: &Core, entries: &[Entry], now_ms: u64) -> Vec<Entry> {
@@ -43,33 +61,44 @@ pub(crate) fn obsolete(core: &Core, entries: &[Entry], now_ms: u64) -> Vec<Entry
     let Some(name) = entries.first().map(|entry| &entry.name) else { return Vec::new() };
     let mut known = history.local(name);
     let Some(current) = known.first().cloned() else { return Vec::new() };
-    let saved = Vec::from_iter(entry::saved(entries).into_iter().map(Entry::value));
-    let is_up_to_date = entries.iter().any(|entry| entry.is_saved() && entry.value() == current);
-    known.extend(entries.iter().map(Entry::value).filter(|value| value.version < current.version));
+    let diverging = diverging(&known, entries);
+    let (own, others): (Vec<&Entry>, Vec<&Entry>) = entries.iter().partition(|entry| {
+        (entry.version < current.version || entry.value() == current)
+            && entry.diverged_ms().is_none()
+            && !diverging.contains(entry)
+    });
+    let mut saved = Vec::from_iter(own.iter().filter(|entry| entry.is_saved()).map(|entry| entry.value()));
+    saved.dedup_by_key(|value| value.version);
+    known.extend(own.iter().map(|entry| entry.value()));
     known.order_by_key(|value| std::cmp::Reverse(value.version));
     known.dedup();
     let purged = core.retention.purges.purged_versions(name, &known);
-    let counted = Vec::from_iter(
-        saved
-            .iter()
-            .filter(|value| value.version <= current.version && !purged.contains(&value.version))
-            .cloned(),
-    );
+    let counted = Vec::from_iter(saved.iter().filter(|value| !purged.contains(&value.version)).cloned());
+    let rule = history.rule(name);
     let retained: Option<HashSet<ObjectId>> =
-        history.rule(name).map(|rule| &rule.retained(&counted, now_ms) | &history.retained(name));
-    let is_obsolete = |entry: &Entry| {
-        if entry.version >= current.version && entry.value() != current {
-            // It has lost a conflict or a failover, or the numbers have begun again. It must not pass for the newest.
-            return (is_up_to_date || current.id.is_none()) && entry.written_ms < current.written_ms;
-        }
+        rule.map(|rule| &rule.retained(&counted, now_ms) | &history.retained(name));
+    let has_expired = |entry: &Entry| retained.as_ref().is_some_and(|retained| !retained.contains(&entry.id));
+    let is_obsolete = |entry: &&Entry| {
         current.id.is_none()
             || purged.contains(&entry.version)
             || !entry.is_saved() && saved.contains(&entry.value())
             || is_internal(name.as_str())
                 && counted.first().is_some_and(|newest| newest.version > entry.version)
-            || retained.as_ref().is_some_and(|retained| !retained.contains(&entry.id))
+            || has_expired(entry)
     };
-    entries.iter().filter(|entry| !entry.is_released() && is_obsolete(entry)).cloned().collect()
+    // A rule judges a version of another history as if it came just before the cluster's version with its number.
+    let is_other_obsolete = |entry: &&Entry| {
+        let is_earlier = entry.written_ms < current.written_ms;
+        let newer = counted.iter().filter(|value| value.version >= entry.version).cloned();
+        let merged = Vec::from_iter(newer.chain([entry.value()]));
+        is_earlier && (current.id.is_none() || !entry.is_saved() && saved.contains(&current))
+            || saved.contains(&entry.value())
+            || has_expired(entry)
+                && rule.is_some_and(|rule| !rule.retained(&merged, now_ms).contains(&entry.id))
+    };
+    let obsolete =
+        own.iter().copied().filter(is_obsolete).chain(others.into_iter().filter(is_other_obsolete));
+    obsolete.filter(|entry| !entry.is_released()).cloned().collect()
 }
 
 pub(crate) async fn release(context: &Context, entries: Vec<Entry>) -> Result<(), Failure> {
@@ -85,4 +114,40 @@ pub(crate) async fn release_cluster(context: &Context, cluster: &str) -> Result<
     let mut entries = context.manifest.entries(cluster, None).await?;
     entries.retain(|entry| !entry.is_released());
     release(context, entries).await
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_object::{BlobId, ObjectKind};
+
+    use super::*;
+    use crate::entry::{RECORD, SAVED};
+
+    /// Returns the entries with these numbers and times.
+    fn entries(versions: &[(u64, u64)]) -> Vec<Entry> {
+        let entry = |&(version, written_ms): &(u64, u64)| Entry {
+            cluster: String::new(),
+            name: "a".parse().unwrap(),
+            version,
+            written_ms,
+            id: ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&written_ms.to_le_bytes()) },
+            nonce: 0,
+            suffixes: vec![RECORD.to_owned(), SAVED.to_owned()],
+        };
+        versions.iter().map(entry).collect()
+    }
+
+    #[test]
+    fn only_a_contradiction_shows_another_history() {
+        let diverging = |known: &[(u64, u64)], saved: &[(u64, u64)]| {
+            let known = Vec::from_iter(entries(known).iter().map(Entry::value));
+            Vec::from_iter(diverging(&known, &entries(saved)).iter().map(|entry| entry.written_ms))
+        };
+        let saved = [(3, 30), (2, 20), (1, 10)];
+        assert_eq!(diverging(&[(1, 10)], &saved), [0; 0], "this node may only be slow");
+        assert_eq!(diverging(&[(5, 50), (4, 40), (3, 30)], &saved), [0; 0], "the record has moved on");
+        assert_eq!(diverging(&[(2, 40), (1, 10)], &saved), [30, 20]);
+        assert_eq!(diverging(&[(2, 15), (1, 10)], &saved), [30, 20], "the new host's clock is slow");
+        assert_eq!(diverging(&[(2, 40), (1, 10)], &[(3, 30)]), [30], "a rule has released the others");
+    }
 }

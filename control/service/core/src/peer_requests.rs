@@ -252,6 +252,9 @@ impl Layer for Core {
             PeerRequest::Backup(BackupRequest::Pull(digests)) => Ok(PeerResponse::Backup(
                 BackupResponse::Policies(self.backup.policies.lock().page(&digests, now_ms())),
             )),
+            PeerRequest::Backup(BackupRequest::HasSeenFolder(key)) => {
+                Ok(PeerResponse::Backup(BackupResponse::Seen(self.transfers.folder.has_seen(&key).await?)))
+            }
             PeerRequest::Copy(inner) => self.placer.handle(inner).await,
             PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
             PeerRequest::Retention(inner) => self.retention.handle(inner).await,

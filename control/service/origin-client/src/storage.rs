@@ -126,7 +126,8 @@ impl Storage {
         let mut objects = Vec::new();
         match &self.backend {
             Backend::Bucket { writer, prefix } => {
-                let mut pages = Pages::new(Arc::clone(&writer.bucket), self.full_key(start));
+                let listed = writer.bucket.listable(&self.full_key(start)).to_owned();
+                let mut pages = Pages::new(Arc::clone(&writer.bucket), listed);
                 while let Some(page) = pages.next_page().await? {
                     let relative = |object: Object| {
                         Some(Object { key: object.key.strip_prefix(prefix)?.to_owned(), ..object })

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use velo_api::{BackupState, BackupView, RefView, RestoredName};
+use velo_api::{BackupState, BackupView, RefView, RestoredName, SavedVersion};
 
 use super::Run;
 use crate::client;
@@ -39,9 +39,8 @@ pub(super) async fn goals<W: World>(run: &mut Run<'_, W>) -> Result<Vec<Verdict>
     let mut verdicts = Vec::new();
     for name in model.names.current.keys() {
         let state = view.names.iter().find(|state| state.name == name);
-        let saved = Vec::from_iter(
-            state.iter().flat_map(|state| &state.saved).filter_map(|saved| model.catalog.find(&saved.id)),
-        );
+        let versions = state.iter().flat_map(|state| state.saved.iter().chain(&state.diverged));
+        let saved = Vec::from_iter(versions.filter_map(|saved| model.catalog.find(&saved.id)));
         let details = || format!("{name}: {state:?}");
         let has_all = model.backup.saved.iter().all(|(of, item)| *of != name || saved.contains(item));
         verdicts.push(Promise::Backup.requires(has_all, "a kept version is released", details));
@@ -93,7 +92,15 @@ async fn restore<W: World>(run: &Run<'_, W>, api: Api<'_, W>, cluster: &str) -> 
         let request = json!({ "cluster": cluster, "names": [name] });
         let restored: Vec<RestoredName> =
             retry(FETCH_TIMEOUT, async || api.send("POST", "backup/restore", request.clone()).await).await?;
-        ensure!(restored[0].error.is_none(), "{restored:?}");
+        let is_incomplete = |saved: &SavedVersion| {
+            model.catalog.find(&saved.id).is_some_and(|item| !model.disks.is_in_origin(&model.catalog[item]))
+        };
+        let may_fail = !model.backup.expired.is_empty();
+        ensure!(may_fail || restored[0].error.is_none(), "{restored:?}");
+        ensure!(
+            restored[0].error.is_some() || !state.saved.iter().any(is_incomplete),
+            "the origin lacks objects, but {restored:?}"
+        );
         let current: RefView = api.get(&format!("refs/{name}")).await?;
         ensure!(current.id == state.saved[0].id, "{name} is {current:?}, but the backup has {state:?}");
         for saved in &state.saved {

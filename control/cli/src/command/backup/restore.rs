@@ -13,7 +13,7 @@ use super::status::{find_cluster, load_some};
 /// The number of names in one request.
 const BATCH_NAMES: usize = 256;
 
-/// Restore the names of a lost cluster, with their versions, rules and backup policies
+/// Restore the names of a lost cluster, with their versions, rules, quotas and backup policies
 ///
 /// Content then arrives from the origin when it is needed. Git repositories are restored at once, and this node becomes
 /// their primary. Existing names stay as they are, so the command can be repeated.
@@ -55,10 +55,12 @@ impl Restore {
         let failed = output::name_list(
             restored.iter().filter(|name| name.error.is_some()).map(|name| name.name.as_str()),
         );
-        let failure = (!failed.is_empty()).then(|| (exit::FAILED, format!("not restored: {failed}")));
+        let failure = (!failed.is_empty())
+            .then(|| (exit::FAILED, format!("not restored, or not completely: {failed}")));
         let row = |name: &RestoredName| {
             let result = match (&name.error, name.versions) {
-                (Some(error), _) => format!("failed: {error}"),
+                (Some(error), 0) => format!("failed: {error}"),
+                (Some(error), _) => format!("incomplete: {error}"),
                 (None, 0) => "left as it is".to_owned(),
                 (None, count) => format!(
                     "{} {}",

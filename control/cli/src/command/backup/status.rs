@@ -94,6 +94,15 @@ pub(super) fn show(
     from: Option<&str>,
 ) -> anyhow::Result<()> {
     let view = load(control, names, from.map(|digits| find_cluster(control, Some(digits))).transpose()?)?;
+    for name in &view.names {
+        if let [newest, ..] = &name.diverged[..] {
+            let count = output::count(name.diverged.len() as u64, "version");
+            node.output.warn(format!(
+                "the backup also has {count} of {0} that the cluster had lost: `velo ref set {0} {1}` takes the last, and --json lists all",
+                name.name, newest.id
+            ));
+        }
+    }
     node.output.result(&Success::of(&view), || {
         let mut text = format!("Backup of cluster {:.12} in {}\n", view.cluster, view.origin);
         for policy in &view.policies {
@@ -116,7 +125,8 @@ fn row(name: &BackupName) -> Vec<String> {
         (BackupState::Saved, _) => "saved".to_owned(),
         (BackupState::Behind, Some(error)) => format!("behind: {error}"),
         (BackupState::Behind, None) => "behind".to_owned(),
-        (BackupState::Outdated, _) => "outdated, without a policy".to_owned(),
+        (BackupState::Outdated, Some(error)) => format!("outdated: {error}"),
+        (BackupState::Outdated, None) => "outdated, without a policy".to_owned(),
         (BackupState::Damaged, _) => "damaged: see `velo backup verify`".to_owned(),
     };
     vec![

@@ -50,7 +50,7 @@ pub use request::{Destination, Fetch};
 use self::cache::{Cache, CacheKey};
 use self::cache_tier::CacheTier;
 use self::deltas::{DeltaJob, Deltas};
-use self::origin::Origin;
+use self::origin::{Folder, Origin};
 use self::probes::Probes;
 use self::registry::JobRegistry;
 use self::round::Round;
@@ -77,6 +77,8 @@ pub struct Transfers {
     pub pulls: Arc<JobRegistry>,
     /// The origin (L4), if one is configured.
     pub origin: Option<Arc<Origin>>,
+    /// The guard against an origin that is not mounted.
+    pub folder: Folder,
     /// The datacentre cache (L2), if one is configured.
     pub cache: Option<Arc<Cache>>,
 }
@@ -96,6 +98,7 @@ impl Transfers {
         let directory: Arc<dyn Holders> = Arc::new(directory);
         let pulls = Arc::default();
         let origin = origin.map(Arc::new);
+        let folder = Folder::new(Arc::clone(&cluster), origin.as_ref().map(|origin| origin.url()));
         let sources = Arc::new(SourceFinder {
             velod: velod.clone(),
             metrics: Arc::clone(&metrics),
@@ -109,7 +112,19 @@ impl Transfers {
         let planner = Planner::new(velod.clone(), names, Arc::clone(&directory), origin.clone());
         let deltas =
             Arc::new(Deltas::new(Arc::clone(&sources), planner, cluster.paths.data_dir().to_owned()));
-        Self { node: cluster.node, velod, metrics, cluster, directory, sources, deltas, pulls, origin, cache }
+        Self {
+            folder,
+            node: cluster.node,
+            velod,
+            metrics,
+            cluster,
+            directory,
+            sources,
+            deltas,
+            pulls,
+            origin,
+            cache,
+        }
     }
 
     /// Returns a job that delivers the requested content. Deltas are fetched and applied in the background.

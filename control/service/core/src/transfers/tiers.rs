@@ -170,5 +170,6 @@ impl Transfers {
             tracing::warn!(%error, "the origin cannot be read");
         }
         origin.abort_stale_uploads(&self.velod).await;
+        self.folder.watch_start().await;
     }
 }

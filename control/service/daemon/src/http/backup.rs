@@ -1,9 +1,11 @@
 //! Handlers for `/v1/backup`: the versions of names in the origin.
 
+use std::collections::HashMap;
+
 use axum::Json;
 use velo_api::{
-    BackupCheck, BackupCluster, BackupPolicyView, BackupProgress, BackupView, OriginRemoval, RestoredName,
-    routes,
+    BackupCheck, BackupCluster, BackupPolicyView, BackupProgress, BackupState, BackupView, OriginRemoval,
+    RestoredName, routes,
 };
 use velo_core::audit::Kind;
 use velo_object::Failure;
@@ -52,9 +54,26 @@ pub(super) async fn status(
     }
     let mut view =
         app.services.backups.status(query.cluster.as_deref(), names.as_ref()).await.map_err(failed)?;
+    if view.cluster == hex::encode(app.services.cluster.id) {
+        add_unpublished(&app, &mut view);
+    }
     view.policies.retain(|policy| app.shows(&policy.name));
     view.names.retain(|name| app.shows(&name.name));
     Ok(Json(view))
+}
+
+/// Reports the names as behind whose newest uploads are in no version.
+fn add_unpublished(app: &App, view: &mut BackupView) {
+    let mut unpublished = app.services.uploads.unpublished();
+    unpublished.retain(|(name, _)| app.services.backup.policy(name).is_some());
+    let mut errors: HashMap<String, _> =
+        unpublished.into_iter().map(|(name, error)| (name.into(), error)).collect();
+    for name in view.names.iter_mut().filter(|name| name.state == BackupState::Saved) {
+        if let Some(error) = errors.remove(&name.name) {
+            name.state = BackupState::Behind;
+            name.error = error;
+        }
+    }
 }
 
 pub(super) async fn set(

@@ -360,7 +360,9 @@ pub(super) async fn origin_put(
         )
     })?;
     let id: ObjectId = resolve_reference(&app, &request.id).await?.id.parse().map_err(ApiError::invalid)?;
+    services.transfers.folder.confirm().await.map_err(super::backup::failed)?;
     let uploaded = origin.put(&services.velod, id).await?;
+    services.transfers.folder.confirm().await.map_err(super::backup::failed)?;
     services.metrics.origin_written_bytes.inc_by(uploaded.bytes);
     // The origin has a durable copy, so the local one may be evicted.
     for root in services.velod.owners_of(&[id]).await? {

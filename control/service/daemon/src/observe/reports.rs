@@ -210,7 +210,7 @@ impl ReportProblems for Rollouts {
 
 impl ReportProblems for velo_backup::Backups {
     fn problems(&self) -> Vec<(Severity, String)> {
-        Vec::from_iter(self.problem().map(|text| (Severity::Warning, text)))
+        Self::problems(self).into_iter().map(|text| (Severity::Warning, text)).collect()
     }
 }
 

@@ -345,6 +345,11 @@ impl Publisher {
         self.handover.before_write(name, &files).await.map(|()| Some(lease))
     }
 
+    /// Returns the error of this node's last publication of a name.
+    pub(super) fn failure(&self, name: &RefName) -> Option<String> {
+        self.runs.lock().get(name)?.last.as_ref()?.result.clone().err()
+    }
+
     /// Returns the errors of the names that are still outdated.
     pub(super) fn failures(&self) -> Vec<String> {
         let error =

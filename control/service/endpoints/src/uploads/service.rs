@@ -168,6 +168,12 @@ impl Uploads {
         self.publish_each(self.publisher.outdated(|name, _| name.as_str().starts_with(prefix))).await;
     }
 
+    /// Returns the names whose current version lacks some of their uploads, each with the failure of its publication.
+    pub fn unpublished(&self) -> Vec<(RefName, Option<String>)> {
+        let names = self.publisher.outdated(|_, _| true);
+        names.into_iter().map(|name| (name.clone(), self.publisher.failure(&name))).collect()
+    }
+
     /// Creates the names with a prefix that have only unpublished uploads, so that a listing shows them.
     #[boxed]
     pub async fn publish_new(&self, prefix: &str) {

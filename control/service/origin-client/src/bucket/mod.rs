@@ -114,6 +114,14 @@ impl Bucket {
         matches!(&self.signer, Signer::S3(s3) if !s3.is_express && s3.key_headers.is_empty())
     }
 
+    /// Returns the part of a prefix that a listing can ask for. A directory bucket lists only whole directories.
+    pub(crate) fn listable<'a>(&self, prefix: &'a str) -> &'a str {
+        match &self.signer {
+            Signer::S3(s3) if s3.is_express => &prefix[..prefix.rfind('/').map_or(0, |slash| slash + 1)],
+            _ => prefix,
+        }
+    }
+
     fn base_url(&self) -> &str {
         match &self.signer {
             Signer::S3(s3) => &s3.base_url,

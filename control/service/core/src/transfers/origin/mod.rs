@@ -8,6 +8,7 @@
 //! The objects of backups have the same form in another [`Space`], because they are deleted when their versions end.
 
 mod download;
+mod folder;
 mod presence;
 mod upload;
 
@@ -28,6 +29,7 @@ use velo_pacing::Backoff;
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::{boxed, host};
 
+pub use self::folder::Folder;
 use self::upload::Uploads;
 use crate::velod::{Velod, VelodError};
 

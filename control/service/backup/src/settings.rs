@@ -1,0 +1,90 @@
+//! Restores the settings of a lost cluster, and names those that it leaves out. The new cluster's own always stay.
+
+use velo_core::Core;
+use velo_object::{Failure, FailureCode};
+use velo_peers::backup::BackupPolicy;
+use velo_peers::refs::RefName;
+use velo_peers::retention::NamePattern;
+
+use crate::context::Context;
+use crate::manifest::settings_key;
+use crate::record::Settings;
+use crate::versions;
+
+/// The changes that a restore may make.
+#[derive(Clone, Copy)]
+pub(crate) struct Target {
+    pub(crate) dry_run: bool,
+    /// Whether the new cluster can write to the origin.
+    pub(crate) may_write: bool,
+}
+
+fn has_live_name(core: &Core, is_covered: impl Fn(&RefName) -> bool) -> bool {
+    core.names
+        .refs()
+        .iter_live()
+        .any(|state| is_covered(state.name()) && BackupPolicy::can_cover(state.name()))
+}
+
+/// Returns whether a name can match both patterns.
+fn overlap(one: &NamePattern, other: &NamePattern) -> bool {
+    let includes = |outer: &NamePattern, inner: &NamePattern| {
+        outer.prefix().is_some_and(|prefix| inner.to_string().starts_with(prefix))
+    };
+    one == other || includes(one, other) || includes(other, one)
+}
+
+/// Sets the rules and policies of those `names` that are missing, and the limits of all prefixes.
+pub(crate) async fn restore(
+    context: &Context,
+    cluster: &str,
+    names: &[RefName],
+    target: Target,
+    warnings: &mut Vec<String>,
+) -> Result<(), Failure> {
+    let core = &context.core;
+    let saved: Settings = match context.manifest.read(&settings_key(cluster)?).await {
+        Ok(None) | Err(Failure { code: FailureCode::Mismatch, .. }) => {
+            warnings.push("the backup has no readable rules, quotas and policies: set them again".to_owned());
+            return Ok(());
+        }
+        saved => saved?.unwrap_or_default(),
+    };
+    let missing = Vec::from_iter(names.iter().filter(|name| versions::current(core, name).is_none()));
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let own = context.settings();
+    let is_needed = |pattern: &NamePattern| missing.iter().any(|name| pattern.covers(name));
+    for (pattern, rule) in saved.rules.into_iter().filter(|(pattern, _)| !own.rules.contains_key(pattern)) {
+        if !is_needed(&pattern) {
+            if !saved.policies.keys().any(|covered| overlap(covered, &pattern)) {
+                warnings.push(format!(
+                    "the rule for `{pattern}` has no saved names, so it is left out: see `velo ref keep`"
+                ));
+            }
+        } else if has_live_name(core, |name| pattern.covers(name)) {
+            warnings.push(format!("the rule for `{pattern}` would release versions of existing names, so it is left out: see `velo ref keep`"));
+        } else if !target.dry_run {
+            core.retention.history.rules.set(pattern, Some(rule)).await?;
+        }
+    }
+    for (pattern, policy) in saved.policies {
+        if target.may_write && is_needed(&pattern) && !own.policies.contains_key(&pattern) {
+            core.backup.policies.set(pattern, Some(policy)).await?;
+        }
+    }
+    for (prefix, limits) in
+        saved.prefixes.into_iter().filter(|(prefix, _)| !own.prefixes.contains_key(prefix))
+    {
+        if has_live_name(core, |name| prefix.covers(name.as_str())) {
+            warnings.push(format!("the limits of `{prefix}` would apply to existing names, so they are left out: see `velo prefix set`"));
+        } else if !target.dry_run {
+            core.access.prefixes.limits.set(prefix, Some(limits)).await?;
+        }
+    }
+    warnings.extend(saved.replicated.difference(&own.replicated).map(|pattern| {
+        format!("the policy for the copies of `{pattern}` is left out: set it again with `velo replicate`")
+    }));
+    Ok(())
+}
