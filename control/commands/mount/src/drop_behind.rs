@@ -25,18 +25,29 @@ const KEPT_STEPS: u64 = 2 * READ_AHEAD_KIB * 1024 / STEP_BYTES + 1;
 #[derive(Debug, Default)]
 struct Reader {
     replied: RangeSet<u64>,
+    /// The start of the last reply.
+    last_offset: u64,
     /// No byte is dropped twice, so a second pass is cached.
-    dropped_bytes: u64,
-    /// The position of the last search for a mapping. The next is at twice that, because it is slow in a large process.
-    checked_bytes: u64,
+    dropped: RangeSet<u64>,
+    /// The number of drops. A search for a mapping is slow in a large process, so it follows each doubling of that.
+    drops: u64,
     is_dropping: bool,
 }
 
 impl Reader {
+    fn record(&mut self, range: Range<u64>) {
+        self.last_offset = range.start;
+        self.replied.insert(range);
+    }
+
     /// Returns the range to drop, if one is due. Its reads have their replies, so the kernel waits for none of its pages.
     fn take_due(&mut self) -> Option<Range<u64>> {
-        let end = (self.replied.get(&0)?.end / STEP_BYTES).saturating_sub(KEPT_STEPS) * STEP_BYTES;
-        (end > self.dropped_bytes).then(|| std::mem::replace(&mut self.dropped_bytes, end)..end)
+        let run = self.replied.get(&self.last_offset)?;
+        let passed = run.start..(run.end / STEP_BYTES).saturating_sub(KEPT_STEPS) * STEP_BYTES;
+        let due = (!passed.is_empty()).then(|| self.dropped.gaps(&passed).next()).flatten()?;
+        self.dropped.insert(due.clone());
+        self.drops += 1;
+        Some(due)
     }
 }
 
@@ -67,7 +78,7 @@ impl DropBehind {
             return;
         };
         let mut reader = shared.lock();
-        reader.replied.insert(range);
+        reader.record(range);
         let Some(due) = (!reader.is_dropping).then(|| reader.take_due()).flatten() else { return };
         reader.is_dropping = true;
         drop(reader);
@@ -81,13 +92,12 @@ impl DropBehind {
     fn drop_pages(&self, inode: u64, reader: &Mutex<Reader>, mut due: Range<u64>, thread: u32) {
         let Some(notifier) = self.notifier.get() else { return };
         loop {
-            if due.end >= 2 * reader.lock().checked_bytes {
+            if reader.lock().drops.is_power_of_two() {
                 let maps = std::fs::read(format!("/proc/{thread}/maps"));
                 // A process in another PID namespace may have mapped the file too.
                 if maps.map_or(true, |maps| may_map(&maps, inode)) {
                     return self.forget(inode);
                 }
-                reader.lock().checked_bytes = due.end;
             }
             let _ = notifier.inval_inode(INodeNo(inode), due.start as i64, (due.end - due.start) as i64);
             let is_followed = self.readers.lock().contains_key(&inode);
@@ -117,16 +127,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_answered_start_of_a_file_is_dropped_and_only_once() {
+    fn each_sequential_run_is_dropped_behind_its_reader_and_only_once() {
         let mut reader = Reader::default();
         let mut reply = |steps: Range<u64>| {
-            reader.replied.insert(steps.start * STEP_BYTES..steps.end * STEP_BYTES);
+            reader.record(steps.start * STEP_BYTES..steps.end * STEP_BYTES);
             reader.take_due().map(|due| due.start / STEP_BYTES..due.end / STEP_BYTES)
         };
-        assert_eq!(
-            [2..9, 0..1, 1..2, 0..9, 9..10].map(&mut reply),
-            [None, None, Some(0..4), None, Some(4..5)]
-        );
+        let dropped = [0..1, 2..9, 9..10, 2..10, 1..2].map(&mut reply);
+        assert_eq!(dropped, [None, Some(2..4), Some(4..5), None, Some(0..2)]);
     }
 
     #[test]
