@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl};
+use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, fcntl_getfl, seek};
 use rustix::io::Errno;
 use rustix::mm::{self, Advice};
 use velo_object::{PIECE_BYTES, PieceSet, Pieces};
@@ -43,6 +43,8 @@ pub struct MappedFile {
     failures: AtomicU32,
     /// Whether a device may still write to a claimed piece, at any time.
     has_leak: AtomicBool,
+    /// Whether another program has removed a part of the file.
+    is_cut: AtomicBool,
 }
 
 /// An aligned range of the size of a huge page.
@@ -83,6 +85,7 @@ impl MappedFile {
             pages: (0..pieces.size_bytes().div_ceil(HUGE_PAGE_BYTES)).map(|_| Page::default()).collect(),
             failures: AtomicU32::new(if has_huge_pages() { 0 } else { MAX_HUGE_PAGE_FAILURES }),
             has_leak: AtomicBool::new(false),
+            is_cut: AtomicBool::new(false),
         };
         Ok(Arc::new(mapped))
     }
@@ -102,15 +105,39 @@ impl MappedFile {
         self.mapping.address_of(offset_bytes)
     }
 
-    /// Fails if bytes that were written to a place may not have reached the file.
+    /// Fails if bytes that were written to a place may not be in the file.
     ///
     /// # Errors
-    /// If another program has cut the file, or has removed its pages.
+    /// If an access has found the file cut, or [`Self::check_size`] or [`Self::check_pages`] has failed.
     pub fn check_intact(&self) -> io::Result<()> {
-        match self.mapping.has_failed() {
+        match self.mapping.has_failed() || self.is_cut.load(Relaxed) {
             true => Err(io::Error::other("another program has cut the file in the memory tier")),
             false => Ok(()),
         }
+    }
+
+    /// Looks for a cut that no access has found yet.
+    ///
+    /// # Errors
+    /// Those of [`Self::check_intact`].
+    pub fn check_size(&self) -> io::Result<()> {
+        self.is_cut.fetch_or(self.file.metadata()?.len() < self.size_bytes(), Relaxed);
+        self.check_intact()
+    }
+
+    /// Checks that a piece that was written completely still has its pages. Call it before the piece is read, which would
+    /// fill its holes with zeros.
+    ///
+    /// # Errors
+    /// Those of [`Self::check_intact`].
+    pub fn check_pages(&self, index: u64) -> io::Result<()> {
+        let range = self.pieces.range(index);
+        // A page may also be in swap. Only the slower search tells that from a hole.
+        if !self.mapping.is_resident(range.start, self.pieces.len(index) as usize) {
+            let hole = seek(&self.file, SeekFrom::Hole(range.start));
+            self.is_cut.fetch_or(!hole.is_ok_and(|hole| hole >= range.end), Relaxed);
+        }
+        self.check_intact()
     }
 
     /// Claims a missing piece. Returns `None` if it is claimed or sealed.
@@ -169,7 +196,7 @@ impl MappedFile {
         let is_sealed = |index: u64| self.states[index as usize].load(Acquire) == SEALED;
         let is_readable = range.start < range.end
             && range.end <= self.size_bytes()
-            && !self.mapping.has_failed()
+            && self.check_intact().is_ok()
             && self.pieces.covering(range.clone()).all(is_sealed)
             && self.allocate(range.clone()).is_ok();
         is_readable.then(|| MappedRange { file: self.clone(), range })
@@ -222,7 +249,7 @@ impl MappedFile {
             Err(Errno::INVAL) => {
                 Ok(fallocate(&self.file, FallocateFlags::empty(), offset as u64, len as u64)?)
             }
-            Err(Errno::FAULT) => Err(Errno::NOSPC.into()),
+            Err(Errno::FAULT) => self.check_size().and(Err(Errno::NOSPC.into())),
             result => Ok(result?),
         }
     }
@@ -388,6 +415,22 @@ mod tests {
         for mapped in [other, empty(PIECE_BYTES)] {
             assert_eq!(mapped.store(0, Some(&vec![7; PIECE])).expect("no error"), Stored::Copied);
         }
+    }
+
+    #[test]
+    fn a_hole_in_a_written_place_and_a_cut_without_an_access_are_found() {
+        let [punched, cut] = [(); 2].map(|()| empty(2 * PIECE_BYTES + 5));
+        for index in 0..3 {
+            let mut place = punched.claim(index).expect("missing");
+            place.allocate().expect("memory");
+            place.as_mut().fill(0);
+            punched.check_pages(index).expect("zeros are no hole");
+        }
+        punch(punched.file(), 0, 2 * PIECE_BYTES).expect("a hole");
+        assert!(punched.check_pages(1).is_err() && punched.check_intact().is_err());
+
+        cut.file().set_len(0).expect("cut");
+        assert!(cut.allocate(0..2 * PIECE_BYTES).is_err_and(|error| error.to_string().contains("has cut")));
     }
 
     #[test]

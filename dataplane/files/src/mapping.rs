@@ -72,6 +72,15 @@ impl Mapping {
             && unsafe { libc::madvise(self.address_of(offset_bytes).cast(), PAGE, COLLAPSE) } == 0
     }
 
+    /// Whether all pages of a range are in memory. The range must begin with a page.
+    pub(crate) fn is_resident(&self, offset_bytes: u64, len: usize) -> bool {
+        let mut pages = vec![0; len.div_ceil(rustix::param::page_size())];
+        // SAFETY: the range lies in the mapping, and `pages` has a byte for each of its pages.
+        self.contains(offset_bytes, len)
+            && unsafe { libc::mincore(self.address_of(offset_bytes).cast(), len, pages.as_mut_ptr()) } == 0
+            && pages.iter().all(|page| page & 1 == 1)
+    }
+
     /// Takes the pages of a range out of this process's resident set. The next access maps them again.
     pub(crate) fn unmap_pages(&self, offset_bytes: u64, len: usize) {
         if self.contains(offset_bytes, len) {

@@ -1,11 +1,13 @@
 //! An origin that fails or refuses proves neither that it has some content, nor that it lacks it.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use serde_json::json;
-use velo_tests::content::random_file;
+use velo_tests::content::{random_file, same_file};
+use velo_tests::services::nginx;
 use velo_tests::{Cluster, Settings, text, wait_until};
 
 use crate::scripted_bucket::{Response, ScriptedBucket};
@@ -147,4 +149,31 @@ fn an_archived_object_is_no_copy() {
         node.ok(&["unpin", name]);
     }
     assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["archived"]));
+}
+
+#[test]
+fn a_download_begins_again_if_its_file_in_memory_is_cut() {
+    const BYTES: u64 = 24 << 20;
+    let cluster = Cluster::start_with(1, &Settings { memory: Some("128MiB"), ..Settings::default() });
+    let node = &cluster.nodes[0];
+    let [root, scratch, copy] = ["www", "server", "copy"].map(|name| cluster.path(name));
+    fs::create_dir(&root).expect("a directory");
+    random_file(&root.join("file"), 1, BYTES);
+    let Some(server) = nginx(&root, &scratch, "limit_rate 1m;") else { return };
+    let url = format!("{}/file", server.url());
+    let cut = || {
+        let open = fs::read_dir(format!("/proc/{}/fd", node.velod_pid())).expect("velod runs");
+        let mut files = open.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
+        let draft =
+            files.find(|path| path.metadata().is_ok_and(|found| found.len() == BYTES && found.blocks() > 0));
+        draft.is_some_and(|path| {
+            File::options().write(true).open(path).and_then(|file| file.set_len(5)).is_ok()
+        })
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| node.ok(&["pin", &url]));
+        wait_until("the file is cut", cut);
+    });
+    node.ok(&["get", &url, text(&copy)]);
+    assert!(same_file(&root.join("file"), &copy));
 }

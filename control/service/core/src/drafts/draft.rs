@@ -182,6 +182,11 @@ impl Draft {
         self.places.is_some()
     }
 
+    /// Fails if another program has removed a part of a file in memory. The draft is then useless.
+    pub fn check_file(&self) -> Result<(), DraftError> {
+        Ok(self.places.iter().try_for_each(Places::check_size).map_err(file_error)?)
+    }
+
     /// Whether a reader may end before the commit.
     ///
     /// A disk can lose a write until the flush, and a mapping would later show zeros. So only a reader that has copied
@@ -254,8 +259,8 @@ impl Draft {
             // The lock makes an eviction wait until the piece is recorded.
             let mut locked = piece.lock();
             let bytes = locked.take();
-            if bytes.is_in_place() {
-                return self.keep_in_place(index, &bytes);
+            if let Some(places) = self.places.as_ref().filter(|_| bytes.is_in_place()) {
+                return self.keep_in_place(places, index, &bytes);
             }
             bytes
         };
@@ -269,16 +274,15 @@ impl Draft {
     }
 
     /// It runs on the thread that has received the piece, whose cache still has the bytes.
-    fn keep_in_place(&self, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
-        let value = chaining_value(index, bytes);
-        self.places.iter().try_for_each(Places::check_intact).map_err(file_error)?;
+    fn keep_in_place(&self, places: &Places, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
+        let value = places.hash(index, bytes).map_err(file_error)?;
         self.set_value(index, value)?;
         let has_ended = self.has_ended.read();
         if !*has_ended && !self.has(index) {
             punch_zeros(&self.file, bytes, index * PIECE_BYTES).map_err(file_error)?;
             self.record_written(index, value);
         }
-        self.places.iter().for_each(|places| places.forget(index));
+        places.forget(index);
         Ok(())
     }
 

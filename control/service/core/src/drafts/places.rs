@@ -6,13 +6,14 @@
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use velo_files::mapped::MappedFile;
 use velo_files::stamp::is_on_tmpfs;
-use velo_object::{PIECE_BYTES, PieceSet};
+use velo_object::{ChainingValue, PIECE_BYTES, PieceSet, chaining_value};
 
 use super::piece::Piece;
 
@@ -35,9 +36,17 @@ impl Places {
         let _ = self.file.allocate(pieces.start * PIECE_BYTES..pieces.end * PIECE_BYTES);
     }
 
-    /// See [`MappedFile::check_intact`].
-    pub(super) fn check_intact(&self) -> std::io::Result<()> {
-        self.file.check_intact()
+    /// Returns the value of a piece that has arrived in its place. Only these bytes define it, so it must not be that of
+    /// a hole that another program has made.
+    pub(super) fn hash(&self, index: u64, bytes: &[u8]) -> io::Result<ChainingValue> {
+        self.file.check_pages(index)?;
+        let value = chaining_value(index, bytes);
+        self.file.check_intact().map(|()| value)
+    }
+
+    /// See [`MappedFile::check_size`].
+    pub(super) fn check_size(&self) -> io::Result<()> {
+        self.file.check_size()
     }
 
     /// Takes pieces out of this process's resident set. Their content stays.

@@ -58,7 +58,9 @@ pub(super) async fn download(
         // The damage may come from another node's path, or from before the server was repaired.
         let is_foreign =
             |error: &ImportError| is_resumed || !joint.notes.peers.is_empty() || !error.is_digest_mismatch();
-        let repeats = result.as_ref().is_err_and(|error| is_damage(error) && is_foreign(error));
+        let repeats = result
+            .as_ref()
+            .is_err_and(|error| is_damage(error) && is_foreign(error) || joint.draft.check_file().is_err());
         let is_full = matches!(&result, Err(error @ ImportError::Velod(_)) if error.failure_code() == FailureCode::Full);
         // Opening a draft again moves it from memory to a disk, or to a file that a caller has offered since. If that
         // does not help, its old pieces go.
@@ -158,6 +160,8 @@ impl Joint {
     async fn run(&mut self) -> Result<Mapped, ImportError> {
         let mut progress = None;
         loop {
+            // A socket that cannot write to a cut file only looks like a failing server.
+            self.draft.check_file().map_err(|error| self.error(error))?;
             let wanted = self.download.wants.lock().wanted(self.pieces.count());
             while let Some(mut reply) = self.notes.participant.next_relayed() {
                 if let Some(mapped) = self.handle_reply(&mut reply).await? {
@@ -449,7 +453,9 @@ impl Joint {
                     format!("{error} (reported by node {node})"),
                 )));
             }
-            Err(error) if error.is_changed() => self.draft.discard().await,
+            Err(error) if error.is_changed() || self.draft.check_file().is_err() => {
+                self.draft.discard().await
+            }
             // The error that ended the download matters more than one here.
             Err(_) => drop(self.draft.update(&PieceRanges::new(), Vec::new()).await),
             Ok(_) => {}
