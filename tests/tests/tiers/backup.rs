@@ -337,6 +337,7 @@ fn a_cluster_that_has_gone_back_keeps_both_histories() {
     let archive = site.path("archive");
     assert!(Command::new("cp").arg("-a").args([&node.dir, &archive]).status().expect("cp runs").success());
     node.up(&[]);
+    node.ok(&["prefix", "set", "releases", "--immutable"]);
     (2..=3).for_each(|seed| site.put(node, "m", seed));
     node.kill();
     fs::remove_dir_all(&node.dir).expect("a directory");
@@ -357,6 +358,8 @@ fn a_cluster_that_has_gone_back_keeps_both_histories() {
     node.ok(&["backup", "forget", &old, "--yes"]);
     prune(node);
     assert_gets(node, "m", &site.model(4));
+    site.put(node, "releases/r", 1);
+    assert!(!node.run(&["ref", "rm", "releases/r"]).status.success(), "the lost setting is back");
     for (index, seed) in [(0, 3), (1, 2)] {
         assert_gets(node, lost[index]["id"].as_str().expect("an id"), &site.model(seed));
     }

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use velo_core::Core;
 use velo_core::transfers::origin::Origin;
-use velo_object::Failure;
+use velo_object::{Failure, FailureCode};
 use velo_peers::refs::RefName;
 use velo_peers::retention::NamePattern;
 use velo_repositories::Repositories;
@@ -91,6 +91,19 @@ impl Context {
         Settings { policies, rules, prefixes, replicated }
     }
 
+    /// Adds the saved settings that the cluster has neither set nor removed, because it may have gone back.
+    fn merged_settings(&self, saved: Option<&Settings>) -> Settings {
+        let mut settings = self.settings();
+        let Settings { mut policies, mut rules, mut prefixes, .. } = saved.cloned().unwrap_or_default();
+        policies.retain(|names, _| self.core.backup.policies.lock().version(names).is_none());
+        rules.retain(|names, _| self.core.retention.history.rules.lock().version(names).is_none());
+        prefixes.retain(|prefix, _| self.core.access.prefixes.limits.lock().version(prefix).is_none());
+        settings.policies.extend(policies);
+        settings.rules.extend(rules);
+        settings.prefixes.extend(prefixes);
+        settings
+    }
+
     /// Returns a number that changes with the settings that start no pass of the names.
     pub(crate) fn setting_changes(&self) -> u64 {
         let limits = self.core.access.prefixes.limits.lock().change_count();
@@ -111,9 +124,13 @@ impl Context {
         let save = async {
             self.core.transfers.folder.confirm().await?;
             let key = settings_key(&self.cluster)?;
-            if self.manifest.read(&key).await.unwrap_or(None) != Some(self.settings()) {
+            let saved: Option<Settings> = match self.manifest.read(&key).await {
+                Err(Failure { code: FailureCode::Mismatch, .. }) => None,
+                saved => saved?,
+            };
+            if saved != Some(self.merged_settings(saved.as_ref())) {
                 let _writing = self.settings_lock.lock().await;
-                self.manifest.write(&key, &self.settings()).await?;
+                self.manifest.write(&key, &self.merged_settings(saved.as_ref())).await?;
             }
             Ok::<_, Failure>(())
         };

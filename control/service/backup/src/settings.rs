@@ -7,6 +7,7 @@ use velo_peers::refs::RefName;
 use velo_peers::retention::NamePattern;
 
 use crate::context::Context;
+use crate::entry::Entry;
 use crate::manifest::settings_key;
 use crate::record::Settings;
 use crate::versions;
@@ -26,14 +27,6 @@ fn has_live_name(core: &Core, is_covered: impl Fn(&RefName) -> bool) -> bool {
         .any(|state| is_covered(state.name()) && BackupPolicy::can_cover(state.name()))
 }
 
-/// Returns whether a name can match both patterns.
-fn overlap(one: &NamePattern, other: &NamePattern) -> bool {
-    let includes = |outer: &NamePattern, inner: &NamePattern| {
-        outer.prefix().is_some_and(|prefix| inner.to_string().starts_with(prefix))
-    };
-    one == other || includes(one, other) || includes(other, one)
-}
-
 /// Sets the rules and policies of those `names` that are missing, and the limits of all prefixes.
 pub(crate) async fn restore(
     context: &Context,
@@ -51,16 +44,21 @@ pub(crate) async fn restore(
         saved => saved?.unwrap_or_default(),
     };
     let missing = Vec::from_iter(names.iter().filter(|name| versions::current(core, name).is_none()));
-    if missing.is_empty() {
-        return Ok(());
-    }
     let own = context.settings();
     let is_needed = |pattern: &NamePattern| missing.iter().any(|name| pattern.covers(name));
+    // The request for other names decides about their settings.
+    let is_left_out = async |pattern: &NamePattern| {
+        let is_covered = names.iter().any(|name| pattern.covers(name));
+        Ok::<_, Failure>(
+            is_covered
+                || !context.manifest.entries(cluster, Some(pattern)).await?.iter().any(Entry::is_saved),
+        )
+    };
     for (pattern, rule) in saved.rules.into_iter().filter(|(pattern, _)| !own.rules.contains_key(pattern)) {
         if !is_needed(&pattern) {
-            if !saved.policies.keys().any(|covered| overlap(covered, &pattern)) {
+            if is_left_out(&pattern).await? {
                 warnings.push(format!(
-                    "the rule for `{pattern}` has no saved names, so it is left out: see `velo ref keep`"
+                    "the rule for `{pattern}` has no restored name, so it is left out: see `velo ref keep`"
                 ));
             }
         } else if has_live_name(core, |name| pattern.covers(name)) {
@@ -69,16 +67,22 @@ pub(crate) async fn restore(
             core.retention.history.rules.set(pattern, Some(rule)).await?;
         }
     }
-    for (pattern, policy) in saved.policies {
-        if target.may_write && is_needed(&pattern) && !own.policies.contains_key(&pattern) {
+    for (pattern, policy) in
+        saved.policies.into_iter().filter(|(pattern, _)| !own.policies.contains_key(pattern))
+    {
+        if !is_needed(&pattern) {
+            if is_left_out(&pattern).await? {
+                warnings.push(format!("the backup policy `{pattern}` has no restored name, so it is left out: see `velo backup add`"));
+            }
+        } else if target.may_write {
             core.backup.policies.set(pattern, Some(policy)).await?;
         }
     }
     for (prefix, limits) in
         saved.prefixes.into_iter().filter(|(prefix, _)| !own.prefixes.contains_key(prefix))
     {
-        if has_live_name(core, |name| prefix.covers(name.as_str())) {
-            warnings.push(format!("the limits of `{prefix}` would apply to existing names, so they are left out: see `velo prefix set`"));
+        if missing.is_empty() || has_live_name(core, |name| prefix.covers(name.as_str())) {
+            warnings.push(format!("the limits of `{prefix}` are left out, because this cluster has its names already: see `velo prefix set`"));
         } else if !target.dry_run {
             core.access.prefixes.limits.set(prefix, Some(limits)).await?;
         }

@@ -6,6 +6,7 @@ use velo_api::{BackupCluster, BackupName, BackupPolicyView, BackupState, BackupV
 use velo_object::Failure;
 use velo_peers::backup::BackupRequest;
 use velo_peers::refs::RefName;
+use velo_peers::repository::RepositoryName;
 use velo_peers::retention::NamePattern;
 
 use crate::context::{Context, for_all};
@@ -84,6 +85,10 @@ fn describe(context: &Context, name: &RefName, entries: &[Entry], is_own: bool) 
     };
     let is_ahead = |newest: &&&Entry| current.as_ref().is_none_or(|current| current.version < newest.version);
     let error = saved.first().filter(is_ahead).map(|newest| match current {
+        Some(_) if RepositoryName::from_log_name(name).is_some() => {
+            "the backup is newer than this cluster: restore it into another cluster before the next push"
+                .to_owned()
+        }
         Some(_) => format!(
             "the backup is newer than this cluster: `velo ref set {name} {}` takes its version",
             newest.id

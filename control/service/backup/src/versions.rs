@@ -11,6 +11,7 @@ use velo_core::sync::confirm;
 use velo_object::{Failure, ObjectId};
 use velo_order::Order as _;
 use velo_peers::refs::{HISTORY, RefName, Value, is_internal};
+use velo_peers::repository::{Decision, RepositoryName};
 
 use crate::context::{Context, for_all};
 use crate::entry::Entry;
@@ -87,7 +88,12 @@ pub(crate) fn obsolete(core: &Core, entries: &[Entry], now_ms: u64) -> Vec<Entry
             || has_expired(entry)
     };
     // A rule judges a version of another history as if it came just before the cluster's version with its number.
+    let repository_purge = RepositoryName::from_log_name(name)
+        .and_then(|repository| self::current(core, &Decision::Purge.name(&repository)));
     let is_other_obsolete = |entry: &&Entry| {
+        if repository_purge.as_ref().is_some_and(|purge| entry.written_ms < purge.written_ms) {
+            return true;
+        }
         let is_earlier = entry.written_ms < current.written_ms;
         let newer = counted.iter().filter(|value| value.version >= entry.version).cloned();
         let merged = Vec::from_iter(newer.chain([entry.value()]));

@@ -10,7 +10,7 @@ use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_context::output;
 use velo_context::progress::Progress;
-use velo_peers::refs::RefName;
+use velo_peers::refs::{REPOSITORIES, RefName};
 
 use crate::command::du::Success;
 
@@ -94,15 +94,7 @@ pub(super) fn show(
     from: Option<&str>,
 ) -> anyhow::Result<()> {
     let view = load(control, names, from.map(|digits| find_cluster(control, Some(digits))).transpose()?)?;
-    for name in &view.names {
-        if let [newest, ..] = &name.diverged[..] {
-            let count = output::count(name.diverged.len() as u64, "version");
-            node.output.warn(format!(
-                "the backup also has {count} of {0} that the cluster had lost: `velo ref set {0} {1}` takes the last, and --json lists all",
-                name.name, newest.id
-            ));
-        }
-    }
+    view.names.iter().filter_map(describe_diverged).for_each(|text| node.output.warn(text));
     node.output.result(&Success::of(&view), || {
         let mut text = format!("Backup of cluster {:.12} in {}\n", view.cluster, view.origin);
         for policy in &view.policies {
@@ -116,6 +108,18 @@ pub(super) fn show(
             &[1, 2, 3],
             &Vec::from_iter(view.names.iter().map(row)),
         )
+    })
+}
+
+/// Describes the versions of another history, unless the name has taken the last of them again.
+fn describe_diverged(view: &BackupName) -> Option<String> {
+    let BackupName { name, diverged, saved, .. } = view;
+    let id = &diverged.first().filter(|lost| saved.iter().all(|saved| saved.id != lost.id))?.id;
+    let count = output::count(diverged.len() as u64, "version");
+    let text = format!("the backup also has {count} of {name} that the cluster had lost");
+    Some(match name.starts_with(REPOSITORIES) {
+        true => text,
+        false => format!("{text}: `velo ref set {name} {id}` takes the last, and --json lists all"),
     })
 }
 
