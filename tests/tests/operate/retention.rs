@@ -318,19 +318,25 @@ fn the_versions_of_a_removed_name_give_way_only_under_a_rule() {
     let cluster = Cluster::start_with(1, &settings);
     let node = &cluster.nodes[0];
     node.ok(&["ref", "keep", "ci/", "--versions", "1"]);
-    put(&cluster, node, "other", 0);
-    node.ok(&["ref", "rm", "other"]);
+    let shared = put(&cluster, node, "ci/0", 0);
+    node.ok(&["ref", "set", "other", &shared]);
+    ["ci/0", "other"].iter().for_each(|name| _ = node.ok(&["ref", "rm", name]));
     for build in 1..=8 {
         let name = format!("ci/{build}");
         put(&cluster, node, &name, build);
         node.ok(&["ref", "rm", &name]);
     }
+    let too_large = cluster.path("large");
+    random_file(&too_large, 9, 12 * MIB);
+    assert!(!node.run(&["put", text(&too_large)]).status.success());
     node.ok(&["prune", "--all"]);
-    node.ok(&["ref", "rollback", "ci/8"]);
-    assert_content(&cluster, node, "ci/8", 8);
-    assert_eq!(owned_versions(node, "other"), [1]);
+    for (name, seed) in [("ci/7", 7), ("ci/8", 8), ("other", 0)] {
+        node.ok(&["ref", "rollback", name]);
+        assert_content(&cluster, node, name, seed);
+    }
 
+    node.ok(&["ref", "rm", "other"]);
     node.ok(&["prune", "--old-versions"]);
-    assert!(stored_versions(node, "other").is_empty());
+    assert!(!node.run(&["ref", "rollback", "other"]).status.success());
     assert_eq!(owned_versions(node, "ci/8"), [3]);
 }

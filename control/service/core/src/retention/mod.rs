@@ -115,6 +115,7 @@ impl Retention {
         data_dir: PathBuf,
     ) -> Result<Self, VelodError> {
         let history = Arc::new(History::open(Arc::clone(cluster), names).await?);
+        transfers.folder.attach(Arc::clone(&history.backup));
         let locator = Arc::new(Locator::new(Arc::clone(cluster), Arc::clone(replication)));
         let origin = &transfers.origin;
         let copies = Arc::new(Copies::new(

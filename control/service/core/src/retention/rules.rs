@@ -154,7 +154,7 @@ impl Rules {
         }
         let rule_of = |other: &RefName| if other == name { Some(rule) } else { self.history.rule(other) };
         let expired = self.without_used(self.expired(candidates, rule_of, Removals::Never)).await?;
-        self.pass_to_heirs(expired, &roots, rule_of).await
+        self.pass_to_heirs(expired, &roots, rule_of, Removals::Never).await
     }
 
     /// Releases the pins that names and puts have on some content. Each name that points to it, and each other name that
@@ -262,13 +262,21 @@ impl Rules {
         expired: Vec<Candidate>,
         roots: &Roots,
         rule_of: impl Fn(&RefName) -> Option<Rule>,
+        removals: Removals,
     ) -> Result<Vec<(ObjectId, Claim)>, VelodError> {
         if expired.is_empty() {
             return Ok(Vec::new());
         }
         let mut keepers = BTreeMap::from_iter(expired.iter().map(|candidate| (candidate.id, Vec::new())));
+        // The end of a removed name must not end the versions of another removed name.
+        let of_removed = expired.iter().filter(|candidate| self.history.removal(&candidate.name).is_some());
+        let of_removed: HashSet<ObjectId> = of_removed.map(|candidate| candidate.id).collect();
         for name in self.history.names().into_iter().filter(|name| !name.as_str().starts_with(DELTAS)) {
             let mut ids = self.known(&name);
+            if ids.is_empty() && !of_removed.is_empty() && !is_internal(name.as_str()) {
+                ids = self.history.local(&name).into_iter().filter_map(|value| value.id).collect();
+                ids = &(&ids & &of_removed) - &self.history.ended_by_removal(&name, removals);
+            }
             ids.retain(|id| keepers.contains_key(id));
             if !ids.is_empty()
                 && let Some(rule) = rule_of(&name)
@@ -404,8 +412,9 @@ impl Rules {
         if !expired.is_empty() {
             self.confirm().await?;
             let _ = self.history.update().await;
-            let unneeded =
-                self.pass_to_heirs(self.expired(expired, rule_of, removals), &roots, rule_of).await?;
+            let unneeded = self
+                .pass_to_heirs(self.expired(expired, rule_of, removals), &roots, rule_of, removals)
+                .await?;
             self.velod.retire(&unneeded).await?;
         }
         Ok(restored?)
@@ -414,17 +423,33 @@ impl Rules {
     /// Applies all rules without waiting for the next pass, which also repeats whatever fails.
     #[boxed]
     pub async fn apply_now(&self) {
-        self.apply_to_all(Removals::AfterGrace).await;
-    }
-
-    /// Like [`Self::apply_now`], but ends the versions of removed names at once.
-    pub(crate) async fn end_removed_names(&self) {
-        self.apply_to_all(Removals::Now).await;
-    }
-
-    async fn apply_to_all(&self, removals: Removals) {
         let mut names = self.history.names();
         names.retain(|name| self.history.rule(name).is_some());
+        self.apply_to(names, Removals::AfterGrace).await;
+    }
+
+    /// Returns the removed names whose rules let them give way to a write, the earliest first. Each has the size of the
+    /// versions that it has pinned here, which may share files.
+    pub(crate) async fn removed_names(&self) -> Result<Vec<(RefName, u64)>, VelodError> {
+        let mut names = self.history.names();
+        names.retain(|name| self.history.removal(name).is_some());
+        let mut bytes = BTreeMap::<RefName, u64>::new();
+        for Candidate { name, id, .. } in version_claims(&self.roots_of(&names).await?) {
+            if self.history.removal(&name).is_some() {
+                *bytes.entry(name).or_default() += self.replication.supplied_bytes(id).await?.unwrap_or(0);
+            }
+        }
+        let mut removed = Vec::from_iter(bytes);
+        removed.sort_by_cached_key(|(name, _)| self.history.removal(name).map(|removal| removal.written_ms));
+        Ok(removed)
+    }
+
+    /// Ends the versions of these removed names at once.
+    pub(crate) async fn end_removed(&self, names: Vec<RefName>) {
+        self.apply_to(names, Removals::Now).await;
+    }
+
+    async fn apply_to(&self, names: Vec<RefName>, removals: Removals) {
         if let Err(error) = self.apply(Some(names), removals).await {
             tracing::debug!(%error, "cannot apply the rules now");
         }
