@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use velo_api::{
-    IdQuery, RefsQuery, RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView,
+    IdQuery, PeerState, RefsQuery, RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView,
     ServerView, routes,
 };
 use velo_context::control::Control;
@@ -68,23 +68,39 @@ pub fn set(
     Ok(view)
 }
 
-/// Says what a new policy means for the copies that the policy of a wider prefix has promised.
+/// Says what a new policy means for the copies that the policies of wider prefixes have promised.
 fn describe_wider_policy(node: &Node, control: &Control, names: &str, own: &RolloutTargets) {
     // The policy is set, so a failure here is no failure of the command.
-    let policies = control.send(routes::ListRollouts::request()).unwrap_or_default().into_iter();
-    let wider = policies.filter(|policy| {
-        let covers = policy.name.strip_suffix('*').is_some_and(|prefix| names.starts_with(prefix));
-        covers && policy.name != names && (policy.targets.nodes.is_empty() || policy.targets.ack.is_some())
+    let mut wider = control.send(routes::ListRollouts::request()).unwrap_or_default();
+    wider.retain(|policy| {
+        policy.name != names && policy.name.strip_suffix('*').is_some_and(|prefix| names.starts_with(prefix))
     });
-    let Some(wider) = wider.max_by_key(|policy| policy.name.len()) else { return };
-    if own.nodes.is_empty() {
-        node.output.warn(format!("for {names}, this replaces the copies and the --ack of {}", wider.name));
-    } else if own.ack.is_some_and(|ack| ack > 0) && wider.targets.ack.is_some() {
-        node.output
-            .warn(format!("for {names}, this replaces the --ack of {}, whose copies stay", wider.name));
-    } else {
-        node.output.note(format!("The policy of {} stays in force for {names}.", wider.name));
+    wider.sort_by_key(|policy| std::cmp::Reverse(policy.name.len()));
+    for policy in wider {
+        let has_number = policy.targets.nodes.is_empty();
+        let name = &policy.name;
+        if own.nodes.is_empty() {
+            node.output.warn(format!("for {names}, this replaces the copies and the --ack of {name}"));
+        } else if !has_number && policy.targets.ack.is_none() {
+            node.output.warn(format!("for {names}, this replaces the nodes of {name}"));
+        } else if has_earlier_release(control) {
+            node.output.warn(format!(
+                "nodes of 0.17.0 no longer keep the copies of {name} for {names}: upgrade them"
+            ));
+        } else if own.ack.is_some_and(|ack| ack > 0) && policy.targets.ack.is_some() {
+            node.output.warn(format!("for {names}, this replaces the --ack of {name}, whose copies stay"));
+        } else {
+            node.output.note(format!("The policy of {name} stays in force for {names}."));
+        }
+        if has_number {
+            break;
+        }
     }
+}
+
+fn has_earlier_release(control: &Control) -> bool {
+    let members = control.send(routes::ListPeers::request()).unwrap_or_default();
+    members.iter().any(|member| member.state == PeerState::Alive && member.version.starts_with("0.17."))
 }
 
 /// Prints a policy that has just been set.

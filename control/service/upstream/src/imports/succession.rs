@@ -56,9 +56,14 @@ impl Succession {
             if failure.code != FailureCode::Unsupported && !successors.all().is_empty() {
                 outcome.record(SUBJECT, 0, Err::<(), _>(failure));
             } else {
+                let reason = if successors.all().is_empty() {
+                    "no other node remains"
+                } else {
+                    "the other nodes need an upgrade"
+                };
                 outcome
                     .warnings
-                    .push(format!("once this node is revoked, its URLs are downloaded again: {failure}"));
+                    .push(format!("once this node is revoked, its URLs are downloaded again: {reason}"));
             }
             break;
         }
