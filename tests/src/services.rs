@@ -7,7 +7,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use socket2::{Domain, Socket, Type};
 
@@ -250,9 +250,22 @@ pub fn s3_endpoint(bucket: &Service, extra_keys: &str) -> Settings {
     Settings { extra, environment, ..Settings::default() }
 }
 
+/// Makes the files of a folder at least a minute old. A date of the current second is no version, so Velo would read a file
+/// that was just written in another way than a moment later.
+fn backdate_files(folder: &Path) {
+    let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    for path in paths.filter(|path| path.is_file()) {
+        let file = fs::File::open(path).expect("a readable file");
+        let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("its date");
+        let latest = SystemTime::now() - Duration::from_secs(60);
+        file.set_modified(modified.min(latest)).expect("its date is set");
+    }
+}
+
 /// Starts nginx to serve `root`. `directives` is added to its `location` block.
 pub fn nginx(root: &Path, scratch: &Path, directives: &str) -> Option<Service> {
     let program = debian_program("nginx")?;
+    backdate_files(root);
     let dir = scratch.join("nginx");
     fs::create_dir_all(&dir).expect("a folder for nginx");
     let root = root.display().to_string();

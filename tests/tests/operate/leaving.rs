@@ -175,7 +175,7 @@ fn a_node_stays_for_the_intact_files_of_a_damaged_directory() {
 
 #[test]
 fn a_revocation_distrusts_the_downloads_of_a_node_unless_it_has_left_for_good() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start(2);
     let [root, scratch] = ["www", "server"].map(|name| cluster.path(name));
     std::fs::create_dir(&root).expect("a directory");
     for (seed, name) in [(1, "left"), (2, "expelled")] {
@@ -184,6 +184,9 @@ fn a_revocation_distrusts_the_downloads_of_a_node_unless_it_has_left_for_good() 
     let Some(server) = nginx(&root, &scratch, "") else { return };
     let url = |name: &str| format!("{}/{name}", server.url());
     cluster.nodes[1].ok(&["pin", &url("left")]);
+    // A member might cross-check that download, which would then depend on it too.
+    cluster.join(&Settings::default());
+    cluster.wait_for_members();
     cluster.nodes[2].ok(&["pin", &url("expelled")]);
     cluster.nodes[2].ok(&["drain", "--move"]);
     cluster.nodes[1].ok(&["drain", "--move", "--for-good"]);
