@@ -200,6 +200,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_successor_replaces_only_the_signatures_of_the_leaving_node() {
+        let (nodes, _net) = crate::tests::cluster(3, None).await;
+        let [reader, leaving, third] = [0, 1, 2].map(|at| &nodes[at].services.imports.mappings);
+        let url = "http://127.0.0.1:9/file".to_owned();
+        let version = Version::Tag("\"a\"".to_owned());
+        let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
+        let blob = BlobId::of(b"right");
+        let (_, checked) = reader.sign(&file, blob, 5, vec![leaving.attest(&file, blob, 1)]);
+        assert_eq!(third.sign_instead(&checked, nodes[1].id()), None);
+        let (renewed, signed) = reader.sign_instead(&checked, nodes[1].id()).expect("its own mapping");
+        assert_eq!((renewed.attestations, signed.signer), (vec![], nodes[0].id()));
+
+        let attestations = [reader, leaving].map(|mappings| mappings.attest(&file, blob, 1));
+        let (_, joint) = reader.sign(&file, blob, 5, attestations.to_vec());
+        let (renewed, _) = third.sign_instead(&joint, nodes[1].id()).expect("it names the reader");
+        assert_eq!(renewed.attestations, attestations[..1]);
+    }
+
+    #[tokio::test]
     async fn mappings_and_attestations_of_a_revoked_node_are_rejected() {
         let (nodes, _net) = crate::tests::cluster(3, None).await;
         let services = &nodes[0].services;

@@ -177,11 +177,16 @@ impl Mappings {
         Ok(mappings.filter(depends).collect())
     }
 
-    /// Returns a trusted mapping with this node's signature in place of those of another node.
+    /// Returns a trusted mapping with this node's signature in place of those of another node. It must still depend on
+    /// all third nodes, so that their revocation distrusts it.
     pub(super) fn sign_instead(&self, signed: &Signed, node: NodeId) -> Option<Mapped> {
         let key = signed.decode_unverified::<Mapping>().ok()?.file.key();
         let mut mapping =
             self.verify(signed, &key).ok().filter(|mapping| depends_on(mapping, signed, node))?;
+        let is_attested = mapping.attestations.iter().any(|attestation| attestation.signer == signed.signer);
+        if ![node, self.cluster.node].contains(&signed.signer) && !is_attested {
+            return None;
+        }
         mapping.attestations.retain(|attestation| attestation.signer != node);
         self.cluster.note_signed_download();
         let signed = self.cluster.identity.load().signer.sign(&mapping);

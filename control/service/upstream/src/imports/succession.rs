@@ -41,31 +41,40 @@ impl Succession {
     #[boxed]
     pub async fn hand_over(&self) -> Result<Outcome, Failure> {
         let hash = |signed: &Signed| BlobId::of(&velo_peers::messages::encode(signed));
-        let mut own = self.mappings.signed_by(self.cluster.node).await?;
-        own.retain(|signed| !self.passed.lock().contains(&hash(signed)));
         let successors = Successors::of(&self.cluster);
+        // Only its signer can renew a mapping that this node has merely cross-checked.
+        let mut by_signer = BTreeMap::<Option<NodeId>, Vec<Signed>>::new();
+        for signed in self.mappings.signed_by(self.cluster.node).await? {
+            if !self.passed.lock().contains(&hash(&signed)) {
+                let signer = Some(signed.signer).filter(|signer| successors.contains(signer));
+                by_signer.entry(signer).or_default().push(signed);
+            }
+        }
+        let mut batches = Vec::new();
+        for (signer, mappings) in &by_signer {
+            batches.extend(mappings.chunks(MAX_MAPPINGS).map(|batch| (*signer, batch)));
+        }
         let mut outcome = Outcome::default();
-        for batch in own.chunks(MAX_MAPPINGS) {
+        for (signer, batch) in batches {
+            let nodes = signer.map_or_else(|| successors.all(), |signer| vec![signer]);
             let ask =
                 |node| successors.ask(node, PeerRequest::Leaving(LeavingRequest::Mappings(batch.to_vec())));
-            let Err(failure) = Successors::first(successors.all(), ask).await else {
+            let Err(failure) = Successors::first(nodes, ask).await else {
                 self.passed.lock().extend(batch.iter().map(hash));
                 continue;
             };
             // Release 0.17.0 refuses the request, which must not keep this node from leaving.
             if failure.code != FailureCode::Unsupported && !successors.all().is_empty() {
                 outcome.record(SUBJECT, 0, Err::<(), _>(failure));
-            } else {
-                let reason = if successors.all().is_empty() {
-                    "no other node remains"
-                } else {
-                    "the other nodes need an upgrade"
-                };
-                outcome
-                    .warnings
-                    .push(format!("once this node is revoked, its URLs are downloaded again: {reason}"));
+                break;
             }
-            break;
+            let reason = if successors.all().is_empty() {
+                "no other node remains"
+            } else {
+                "other nodes need an upgrade"
+            };
+            outcome.warnings =
+                vec![format!("once this node is revoked, its URLs are downloaded again: {reason}")];
         }
         Ok(outcome)
     }
