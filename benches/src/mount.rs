@@ -15,7 +15,7 @@ use anyhow::{Context as _, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_object::{BlobId, ObjectId, ObjectKind, PageBuffer};
 use velo_tests::content::random_file;
 use velo_tests::eviction::Evict as _;
 use velo_tests::{Cluster, Node, Settings, wait_until};
@@ -130,7 +130,8 @@ fn evict_files(cluster: &Cluster) {
 /// Reads a file of `size` bytes and returns the elapsed seconds.
 fn read_file(path: &Path, size: u64) -> anyhow::Result<f64> {
     let started = Instant::now();
-    let mut buffer = vec![0; MIB as usize];
+    // It is aligned like that of `cat`. Some processors copy several times slower to an address just past a page boundary.
+    let mut buffer = PageBuffer::new(MIB as usize);
     let mut file = File::open(path)?;
     (0..size / MIB).try_for_each(|_| file.read_exact(&mut buffer))?;
     Ok(started.elapsed().as_secs_f64())

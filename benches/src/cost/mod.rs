@@ -173,9 +173,9 @@ impl Run<'_> {
     }
 }
 
-/// Reads the files of a folder in order.
+/// Reads the files of a folder in order, into an aligned buffer as `dd` does.
 fn read_all(dir: &Path) -> anyhow::Result<()> {
-    let mut buffer = vec![0; 1 << 20];
+    let mut buffer = velo_object::PageBuffer::new(1 << 20);
     for entry in fs::read_dir(dir)? {
         let mut file = File::open(entry?.path())?;
         while file.read(&mut buffer)? > 0 {}
