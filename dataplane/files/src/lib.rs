@@ -24,6 +24,7 @@ mod encode;
 mod error;
 pub mod extents;
 mod link;
+mod loads;
 #[allow(unsafe_code)]
 pub mod mapped;
 #[allow(unsafe_code)]
@@ -52,6 +53,7 @@ pub use direct::DirectIo;
 pub use encode::{EncodedDelta, EncodedPiece, Encoding, NewVersion, changed_pieces, encode};
 pub use error::FileError;
 pub use link::link_open_file;
+pub use loads::Loads;
 pub use peer_groups::{peer_groups, peer_process};
 pub use pieces::{PieceWriter, punch_zeros};
 pub use version::{MAX_CHAIN_LENGTH, Version};

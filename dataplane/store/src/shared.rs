@@ -17,6 +17,7 @@ pub(crate) struct Shared {
     /// Notified when a piece or a blob becomes available.
     pub notifier: Notifier,
     pub checks: Arc<CheckQueue>,
+    pub loads: velo_files::Loads,
 }
 
 /// Monotonic counters.

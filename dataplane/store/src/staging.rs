@@ -76,9 +76,8 @@ pub struct Staging {
     dirty: AtomicBool,
     /// For a draft in the store, the time since which nobody has had it open.
     idle_since: Mutex<Option<Instant>>,
-    /// Whether writeback starts after each piece, which shortens the commit's flush. That blocks while the disk is busy,
-    /// so it ends with the first local reader.
-    early_writeback: AtomicBool,
+    /// Whether a local program has opened the partial file.
+    has_reader: AtomicBool,
     /// `None` if the blob was already stored.
     writer: Option<PieceWriter>,
     /// Replaces `writer` on the memory volume, except for a draft, whose owner writes to the file.
@@ -124,7 +123,6 @@ impl Staging {
         open_watches: &Arc<Mutex<OpenWatches>>,
     ) -> Arc<Self> {
         let committed = init.file.is_none();
-        let flushed = shared.volumes.durability == Durability::Fsync;
         let direct_io = match (init.kind, direct_io) {
             // A pack is read again when it is committed, and a draft for its digest.
             (StageKind::Pack, _) | (StageKind::Draft, DirectIo::WhileFaster) => DirectIo::Never,
@@ -154,7 +152,7 @@ impl Staging {
             volume: init.reservation.as_ref().map(|reservation| reservation.volume.clone()),
             dirty: AtomicBool::new(init.dirty),
             idle_since: Mutex::new((init.kind == StageKind::Draft).then(Instant::now)),
-            early_writeback: AtomicBool::new(flushed),
+            has_reader: AtomicBool::new(false),
             state: Mutex::new(init.state),
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
             reservation: Mutex::new(init.reservation),
@@ -254,7 +252,7 @@ impl Staging {
 
     /// Records that the partial file has a reader.
     pub(crate) fn note_reader(&self) {
-        self.early_writeback.store(false, Relaxed);
+        self.has_reader.store(true, Relaxed);
         self.writer.iter().for_each(PieceWriter::note_reader);
     }
 
@@ -326,6 +324,10 @@ impl Staging {
         }
         let offset = piece.offset_bytes();
         let hole = piece.is_hole();
+        let is_loading = self.shared.loads.note_piece(self.has_reader.load(Relaxed), Instant::now());
+        if is_loading && !self.is_sink() {
+            writer.note_reader();
+        }
         let written = match piece.bytes() {
             Some(bytes) if self.is_dirty() => writer.overwrite(file, bytes, offset),
             Some(bytes) => writer.write(file, bytes, offset),
@@ -335,7 +337,7 @@ impl Staging {
         written.map_err(|error| self.write_error(error, len))?;
         self.shared.counts.copied_bytes.fetch_add(if hole { 0 } else { len }, Relaxed);
         self.shared.counts.write_lock_ns.fetch_add(writer.take_exclusive_time().as_nanos() as u64, Relaxed);
-        if self.early_writeback.load(Relaxed) && !hole {
+        if self.shared.volumes.durability == Durability::Fsync && !is_loading && !hole {
             begin_writeback(file, offset, len);
         }
         self.record_piece(index, hole)

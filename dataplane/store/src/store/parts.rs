@@ -91,6 +91,7 @@ impl Parts {
         let index = Index::open(&volumes.home().dir.folder("index"))?;
         let metadata_db = Arc::new(metadata_db);
         let shared = Arc::new(Shared {
+            loads: velo_files::Loads::default(),
             volumes,
             counts: AtomicCounters::default(),
             notifier: Notifier::default(),

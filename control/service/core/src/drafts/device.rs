@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+use velo_files::Loads;
 
 /// The pieces that are hashed and written at a time, on a small host.
 const WRITES: usize = 12;
@@ -17,6 +18,7 @@ const STALL_TIME: Duration = Duration::from_secs(5);
 pub(super) struct Device {
     permits: Arc<Semaphore>,
     last_start: Mutex<Instant>,
+    pub(super) loads: Loads,
 }
 
 impl Device {
@@ -27,7 +29,7 @@ impl Device {
         let entry = devices.entry(velo_files::disk::device_of(file)).or_default();
         let device = entry.upgrade().unwrap_or_else(|| {
             let permits = Arc::new(Semaphore::new(velo_runtime::host::scaled(WRITES)));
-            Arc::new(Self { permits, last_start: Mutex::new(Instant::now()) })
+            Arc::new(Self { permits, last_start: Mutex::new(Instant::now()), loads: Loads::default() })
         });
         *entry = Arc::downgrade(&device);
         device

@@ -202,8 +202,7 @@ impl Draft {
         self.is_verified.store(true, Ordering::Release);
     }
 
-    /// Returns the file that has the pieces, for a reader. Writes then no longer start their writeback, which blocks
-    /// while the disk is busy.
+    /// Returns the file that has the pieces, for a reader. This begins a [load](velo_files::Loads).
     pub fn file(&self) -> &File {
         self.has_reader.store(true, Ordering::Relaxed);
         self.writer.note_reader();
@@ -298,9 +297,14 @@ impl Draft {
         if std::mem::take(&mut self.state.lock().has_reserved_all) {
             self.writer.expect_all(&self.file);
         }
+        let has_reader = self.has_reader.load(Ordering::Relaxed);
+        let is_loading = self.device.loads.note_piece(has_reader, Instant::now().into_std());
+        if is_loading && !self.is_sink {
+            self.writer.note_reader();
+        }
         let write = if self.is_clean { PieceWriter::write } else { PieceWriter::overwrite };
         write(&self.writer, &self.file, bytes, offset).map_err(file_error)?;
-        if !self.has_reader.load(Ordering::Relaxed) {
+        if !is_loading {
             begin_writeback(&self.file, offset, bytes.len() as u64);
         }
         self.record_written(index, value);
