@@ -11,6 +11,7 @@ use velo_peers::versions::{CHAINS, Chain};
 use velo_socket::{BlobStat, Request, Response};
 
 use crate::content::{Catalog, Content, Mark, Shape, is_packed, marks_in};
+use crate::manifest::{self, Saved};
 use crate::world::{Connection, NodeIndex};
 
 /// More entries than a store of a run has.
@@ -31,6 +32,9 @@ pub struct Disks {
     /// The bases and deltas that produce each image, from all chains that any node has pinned.
     recipes: BTreeMap<BlobId, BTreeSet<(BlobId, BlobId)>>,
     pub origin: BTreeSet<BlobId>,
+    /// The size of each object in the origin.
+    pub origin_sizes: BTreeMap<BlobId, u64>,
+    pub saved: Vec<Saved>,
 }
 
 impl Disks {
@@ -87,7 +91,11 @@ impl Disks {
     }
 
     pub fn read_origin(&mut self, dir: &Path) {
-        self.origin = files_below(dir).iter().filter_map(|path| blob_of(path)).collect();
+        // The objects of a version are written before its mark, so they are read after it.
+        self.saved = manifest::read(dir);
+        let sized = |path: &PathBuf| Some((blob_of(path)?, path.metadata().ok()?.len()));
+        self.origin_sizes = files_below(dir).iter().filter_map(sized).collect();
+        self.origin = self.origin_sizes.keys().copied().collect();
     }
 
     pub fn forget(&mut self, node: NodeIndex) {

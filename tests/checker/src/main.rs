@@ -9,6 +9,7 @@ mod client;
 mod content;
 mod disks;
 mod generator;
+mod manifest;
 mod model;
 mod operation;
 mod oracle;

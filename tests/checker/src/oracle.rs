@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use velo_object::BlobId;
+
 use crate::content::{Content, Item, Shape, is_packed};
 use crate::disks::{self, Disks, Presence};
+use crate::manifest::Saved;
 use crate::model::fleet::AMPLE_BYTES;
 use crate::model::{Claim, Model, Owner, Place};
 use crate::operation::{Action, Call, Caller, KEYS, UPLOAD_NAME};
@@ -60,7 +63,21 @@ pub fn claims(model: &Model, occasion: Option<Promise>) -> Vec<Verdict> {
         promise.requires(false, kind, || format!("{claim:?}, but {}", model.describe(claim.item)))
     };
     let saved = model.backup.saved.iter().map(|&(name, item)| saved_version(model, name, item));
-    model.claims.iter().map(check).chain(saved).collect()
+    model.claims.iter().map(check).chain(saved).chain(marks(model)).collect()
+}
+
+/// Checks that the origin has the objects of each version that it marks as saved, except those that have expired.
+pub fn marks(model: &Model) -> Vec<Verdict> {
+    let check = |saved: &Saved| {
+        let is_missing = |(blob, size_bytes): &(&BlobId, &u64)| {
+            model.disks.origin_sizes.get(blob) != Some(size_bytes) && !model.backup.expired.contains(blob)
+        };
+        let missing = saved.objects.iter().find(is_missing);
+        Promise::Backup.requires(missing.is_none(), "a marked version lacks an object", || {
+            format!("{}@{} lacks {missing:?}", saved.name, saved.version)
+        })
+    };
+    model.disks.saved.iter().map(check).collect()
 }
 
 /// Checks that the origin has a saved version, except for the blobs that have expired there.
