@@ -243,6 +243,7 @@ pub enum Operation {
     BackUp {
         node: NodeIndex,
         names: Name,
+        ack: bool,
     },
     /// `velo backup prune --older-than 0s`.
     PruneBackup(NodeIndex),

@@ -9,7 +9,7 @@ use crate::disks::{self, Disks, Presence};
 use crate::manifest::Saved;
 use crate::model::fleet::AMPLE_BYTES;
 use crate::model::{Claim, Model, Owner, Place};
-use crate::operation::{Action, Call, Caller, KEYS, UPLOAD_NAME};
+use crate::operation::{Action, Call, Caller, KEYS, Name, UPLOAD_NAME};
 use crate::report::{Promise, Verdict, variant_name};
 use crate::world::{NodeIndex, World};
 
@@ -29,6 +29,24 @@ pub fn confirmed_copies(model: &Model, call: Call) -> Vec<Verdict> {
         .filter(|(item, ..)| !model.doomed.contains(item))
         .map(check)
         .collect()
+}
+
+/// Returns the version that the origin must have when a call has succeeded, because its name has a backup with `--ack`.
+pub fn acknowledged_version(model: &Model, call: Call) -> Option<(Name, Item)> {
+    let (name, item) = call.action.version().filter(|_| call.action.input().is_some())?;
+    let covers =
+        |names: &String| names.strip_suffix('*').map_or(names == name, |prefix| name.starts_with(prefix));
+    let is_sure = model.fleet.is_informed(call.node) && !model.doomed.contains(&item);
+    (is_sure && model.backup.acknowledging.iter().any(covers)).then_some((name, item))
+}
+
+/// Checks that the origin marks a version as saved.
+pub fn is_saved(model: &Model, name: Name, item: Item) -> Verdict {
+    let id = model.catalog[item].id.to_string();
+    let holds = model.disks.saved.iter().any(|saved| saved.name == name && saved.id == id);
+    Promise::Backup.requires(holds, "an acknowledged version is not saved", || {
+        format!("{name}: {}", model.describe(item))
+    })
 }
 
 pub fn holds(model: &Model, claim: &Claim) -> bool {
@@ -257,8 +275,9 @@ pub fn success_promised(model: &Model, call: Call, now_ms: u64) -> Option<Promis
         return None;
     }
     let healthy = spacious_nodes(model).into_iter().filter(|&node| fleet.is_informed(node)).count();
+    let can_save = !model.backup.may_acknowledge || fleet.is_calm() && !fleet.is_origin_down;
     let can_acknowledge =
-        |name| model.names.policy_values(name, |policy| policy.ack).all(|ack| ack <= healthy);
+        |name| can_save && model.names.policy_values(name, |policy| policy.ack).all(|ack| ack <= healthy);
     let fits = |item| has_space(model, call.node, item);
     let is_possible = match call.action {
         Action::Put { item, .. } if model.catalog[item].shape == Shape::Ballast => {

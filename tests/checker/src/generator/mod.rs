@@ -55,6 +55,7 @@ pub struct Generator {
     /// The node of the last call, which the next one prefers.
     last_node: NodeIndex,
     agenda: VecDeque<Kind>,
+    backs_up_with_ack: bool,
 }
 
 impl Generator {
@@ -77,6 +78,7 @@ impl Generator {
             copies_share: weighted(&mut rng, &[(0.0, 3), (0.4, 2)]),
             repeat_share: weighted(&mut rng, &[(0.0, 1), (0.35, 2)]),
             last_node: 0,
+            backs_up_with_ack: seed.is_multiple_of(8),
             rng,
             scale,
             kinds,
@@ -169,7 +171,7 @@ impl Generator {
                 }
             }
             Kind::Backup if !model.backup.is_used || self.chance(0.2) => {
-                Operation::BackUp { node, names: self.pattern(model) }
+                Operation::BackUp { node, names: self.pattern(model), ack: self.backs_up_with_ack }
             }
             Kind::Backup if self.chance(0.3) => Operation::VerifyBackup(node),
             Kind::Backup => Operation::PruneBackup(node),

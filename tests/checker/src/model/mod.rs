@@ -61,7 +61,11 @@ pub struct Claim {
 pub struct Backup {
     /// Whether any policy was attempted.
     pub is_used: bool,
-    /// The versions that were reported as saved, and that no rule, removal or purge may have released since.
+    /// Whether any policy with `--ack` was attempted.
+    pub may_acknowledge: bool,
+    /// The names and prefixes that had such a policy when the cluster last settled.
+    pub acknowledging: Vec<String>,
+    /// The versions that the origin has had as saved, and that no rule, removal or purge may have released since.
     pub saved: BTreeSet<(Name, Item)>,
     /// The blobs that a lifecycle rule has deleted.
     pub expired: BTreeSet<velo_object::BlobId>,

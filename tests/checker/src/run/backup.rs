@@ -21,9 +21,10 @@ use crate::world::{NodeIndex, NodeSettings, World};
 /// The time that a node gets to release the saved versions of a removed name.
 const RELEASE_TIME: Duration = Duration::from_secs(3);
 
-pub(super) async fn add<W: World>(run: &mut Run<'_, W>, node: NodeIndex, names: Name) -> bool {
+pub(super) async fn add<W: World>(run: &mut Run<'_, W>, node: NodeIndex, names: Name, ack: bool) -> bool {
+    run.model.backup.may_acknowledge |= ack;
     run.model.backup.is_used = true;
-    run.api(node).set(&format!("backup/policies/{names}"), Some(json!({}))).await.is_ok()
+    run.api(node).set(&format!("backup/policies/{names}"), Some(json!({ "ack": ack }))).await.is_ok()
 }
 
 pub(super) async fn prune(api: Api<'_, impl World>) -> Result<()> {
@@ -45,6 +46,8 @@ pub(super) async fn goals<W: World>(run: &mut Run<'_, W>) -> Result<Vec<Verdict>
     let view: BackupView = run.api(run.model.fleet.authority).get("backup").await?;
     run.model.disks.read_origin(&run.origin_files());
     let model = &mut run.model;
+    let with_ack = view.policies.iter().filter(|policy| policy.ack);
+    model.backup.acknowledging = with_ack.map(|policy| policy.name.clone()).collect();
     let mut verdicts = Vec::from_iter(view.names.iter().map(|state| status_is_true(model, state)));
     for name in model.names.current.keys() {
         let state = view.names.iter().find(|state| state.name == name);

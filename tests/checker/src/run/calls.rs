@@ -48,6 +48,10 @@ impl<W: World> Run<'_, W> {
         if result.is_ok() && !self.model.confirmations(call).is_empty() {
             self.check(|model| oracle::confirmed_copies(model, call)).await?;
         }
+        if let Some((name, item)) = oracle::acknowledged_version(&self.model, call).filter(|_| result.is_ok())
+        {
+            self.check(|model| vec![oracle::is_saved(model, name, item)]).await?;
+        }
         if let Some((current, before)) = protected {
             self.check(|model| oracle::last_copies(model, &before, &current, action)).await?;
         }

@@ -83,7 +83,7 @@ impl<W: World> Run<'_, W> {
                 self.model.fleet.is_origin_down = true;
             }
             Operation::ExpireInOrigin { item, blob } => self.expire_in_origin(item, blob)?,
-            Operation::BackUp { node, names } => return Ok(backup::add(self, node, names).await),
+            Operation::BackUp { node, names, ack } => return Ok(backup::add(self, node, names, ack).await),
             Operation::PruneBackup(node) => return Ok(backup::prune(self.api(node)).await.is_ok()),
             Operation::VerifyBackup(node) => return Ok(backup::verify(self, node).await.is_ok()),
             Operation::Wait(duration) => sleep(duration).await,
