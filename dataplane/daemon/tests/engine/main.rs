@@ -153,6 +153,29 @@ fn locally_stored_blobs_complete_waiting_jobs() {
 }
 
 #[test]
+fn a_pack_completes_the_jobs_that_wait_for_its_files() {
+    let network = Network::default();
+    let node = Node::start(&network, 1);
+    let files = [1, 2].map(|seed| (format!("small-{seed}"), content(seed, 1000)));
+    let [stored, copied] = [0, 1].map(|at| BlobId::of(&files[at].1));
+    let sink = tempfile::tempfile().expect("a file");
+    let into = node.handle().pull(PullRequest {
+        roots: vec![ObjectId { kind: ObjectKind::Blob, blob: copied }],
+        sinks: vec![(copied, sink.try_clone().expect("dup"))],
+        ..PullRequest::default()
+    });
+    let jobs = [node.pull_blob(stored, &[]), into.expect("a job")];
+    for job in jobs {
+        node.wait_for(job, |status| status.state == JobState::Waiting);
+    }
+    node.put_tree(&files);
+    for job in jobs {
+        assert_eq!(node.complete(job).done_bytes, 1000);
+    }
+    assert_eq!(sink.metadata().expect("stat").len(), 1000);
+}
+
+#[test]
 fn tables_only_skips_the_contents() {
     let network = Network::default();
     let a = Node::start(&network, 1);

@@ -85,6 +85,10 @@ impl Admission {
         self.round_due = true;
     }
 
+    pub(super) fn sourceless(&self) -> impl Iterator<Item = BlobId> {
+        self.sourceless.keys().copied()
+    }
+
     /// Starts an admission round if one is due. Returns the jobs in the order of admission.
     pub(super) fn start_round(&mut self, wants: &Wants) -> Option<(Vec<QueuedJob>, Evictable)> {
         if !std::mem::take(&mut self.round_due) || self.queues.is_empty() {

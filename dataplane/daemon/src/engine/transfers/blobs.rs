@@ -7,7 +7,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use velo_object::{BlobId, NodeId, PieceSet, Pieces};
+use velo_object::{BlobId, NodeId, PACKED_FILE_BYTES, PieceSet, Pieces};
 use velo_socket::{Error, ErrorCode, JobId, Priority};
 use velo_store::StageKind;
 use velo_swarm::{BlobSpec, DeviceId, Known};
@@ -16,7 +16,7 @@ use super::Transfers;
 use crate::devices::{STORE, Work, device_of};
 use crate::engine::store_tasks::{OpenOutcome, PendingCommit, Sink, StoreTask};
 use crate::engine::swarm::Swarm;
-use crate::engine::wants::{Demand, Restriction, Stage};
+use crate::engine::wants::{Demand, Restriction, Stage, Want};
 use crate::metrics::add;
 
 /// Maximum number of restarts of a blob on another disk. Without it, disks that fail in turn would keep a job
@@ -372,6 +372,21 @@ impl Transfers {
             swarm.planner.remove_blob(now, &blob);
             self.reset_progress(now, swarm, blob);
             self.open(blob);
+        }
+    }
+
+    /// Finishes the sourceless blobs that have entered the store inside a pack, because only the pack is reported.
+    pub(super) fn find_packed(&mut self, now: u64, swarm: &mut Swarm) {
+        let may_be_packed = |want: &Want| !want.is_draft() && want.trusted_bytes <= Some(PACKED_FILE_BYTES);
+        let stored = self.admission.sourceless().filter_map(|blob| {
+            self.wants
+                .get(&blob)
+                .filter(|want| may_be_packed(want) && self.store.has(&blob).unwrap_or(false))?;
+            let size_bytes = self.store.stat(&blob).ok()??.size_bytes;
+            (size_bytes <= PACKED_FILE_BYTES).then_some((blob, size_bytes))
+        });
+        for (blob, size_bytes) in Vec::from_iter(stored) {
+            self.handle_stored(now, swarm, blob, size_bytes);
         }
     }
 

@@ -326,6 +326,7 @@ impl Transfers {
         self.overtake_stalled(now, swarm, &stalled);
         swarm.planner.set_stalled_devices(stalled);
         self.find_sourceless(now, swarm);
+        self.find_packed(now, swarm);
         self.release_unwanted(now, swarm);
         self.update_copy_progress(now);
         self.update_job_states(now, swarm);
