@@ -156,6 +156,7 @@ mod tests {
     use axum::http::{StatusCode, header};
     use velo_peers::payloads::Version;
 
+    use super::super::mapping::Mapping;
     use super::*;
 
     /// Starts a server whose file has other bytes while the flag is set.
@@ -207,15 +208,17 @@ mod tests {
         let version = Version::Tag("\"a\"".to_owned());
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let blob = BlobId::of(b"right");
-        let (_, checked) = reader.sign(&file, blob, 5, vec![leaving.attest(&file, blob, 1)]);
-        assert_eq!(third.sign_instead(&checked, nodes[1].id()), None);
-        let (renewed, signed) = reader.sign_instead(&checked, nodes[1].id()).expect("its own mapping");
-        assert_eq!((renewed.attestations, signed.signer), (vec![], nodes[0].id()));
+        let attestation = leaving.attest(&file, blob, 1);
+        let (mapping, checked) = reader.sign(&file, blob, 5, vec![attestation.clone()]);
+        let (renewed, _) = third.sign_instead(&checked, nodes[1].id()).expect("it names the reader");
+        assert_eq!(Vec::from_iter(renewed.attestations.iter().map(|signed| signed.signer)), [nodes[0].id()]);
 
-        let attestations = [reader, leaving].map(|mappings| mappings.attest(&file, blob, 1));
-        let (_, joint) = reader.sign(&file, blob, 5, attestations.to_vec());
-        let (renewed, _) = third.sign_instead(&joint, nodes[1].id()).expect("it names the reader");
-        assert_eq!(renewed.attestations, attestations[..1]);
+        // In 0.17.0, only the signature names the reader.
+        let old = Mapping { attestations: vec![attestation], ..mapping };
+        let old = nodes[0].services.cluster.identity.load().signer.sign(&old);
+        assert_eq!(third.sign_instead(&old, nodes[1].id()), None);
+        let (renewed, signed) = reader.sign_instead(&old, nodes[1].id()).expect("its own mapping");
+        assert_eq!((renewed.attestations, signed.signer), (vec![], nodes[0].id()));
     }
 
     #[tokio::test]

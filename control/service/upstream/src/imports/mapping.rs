@@ -67,6 +67,13 @@ fn depends_on(mapping: &Mapping, signed: &Signed, node: NodeId) -> bool {
     mapping.attestations.iter().chain([signed]).any(|statement| statement.signer == node)
 }
 
+/// Whether a mapping would no longer depend on its signer if another node signed it.
+pub(super) fn needs_its_signer(signed: &Signed) -> bool {
+    let is_attested =
+        |mapping: Mapping| mapping.attestations.iter().any(|other| other.signer == signed.signer);
+    !signed.decode_unverified().is_ok_and(is_attested)
+}
+
 /// Signs, verifies, stores and distributes mappings.
 pub struct Mappings {
     velod: Velod,
@@ -155,8 +162,12 @@ impl Mappings {
         file: &SourceFile,
         blob: BlobId,
         size_bytes: u64,
-        attestations: Vec<Signed>,
+        mut attestations: Vec<Signed>,
     ) -> (Mapping, Signed) {
+        // Any member can then renew the mapping when one of the others leaves.
+        if !attestations.is_empty() && attestations.iter().all(|other| other.signer != self.cluster.node) {
+            attestations.push(self.attest(file, blob, 0));
+        }
         self.urls.insert(blob, size_bytes, &file.url);
         let cluster = self.cluster.id;
         let file = file.clone();
@@ -183,8 +194,7 @@ impl Mappings {
         let key = signed.decode_unverified::<Mapping>().ok()?.file.key();
         let mut mapping =
             self.verify(signed, &key).ok().filter(|mapping| depends_on(mapping, signed, node))?;
-        let is_attested = mapping.attestations.iter().any(|attestation| attestation.signer == signed.signer);
-        if ![node, self.cluster.node].contains(&signed.signer) && !is_attested {
+        if ![node, self.cluster.node].contains(&signed.signer) && needs_its_signer(signed) {
             return None;
         }
         mapping.attestations.retain(|attestation| attestation.signer != node);

@@ -3,7 +3,7 @@
 //! The node will be revoked, and a revocation distrusts all that it has signed. So its successor signs these mappings in its
 //! place. Otherwise pinned URLs would need their servers again.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use velo_peers::messages::PeerRequest;
 use velo_peers::signed::Signed;
 use velo_runtime::boxed;
 
-use super::mapping::Mappings;
+use super::mapping::{Mappings, needs_its_signer};
 use super::witnesses::Witnesses;
 
 const SUBJECT: &str = "the records of downloaded URLs";
@@ -42,11 +42,12 @@ impl Succession {
     pub async fn hand_over(&self) -> Result<Outcome, Failure> {
         let hash = |signed: &Signed| BlobId::of(&velo_peers::messages::encode(signed));
         let successors = Successors::of(&self.cluster);
-        // Only its signer can renew a mapping that this node has merely cross-checked.
+        // Only its signer can renew a mapping of 0.17.0 that this node has merely cross-checked.
         let mut by_signer = BTreeMap::<Option<NodeId>, Vec<Signed>>::new();
         for signed in self.mappings.signed_by(self.cluster.node).await? {
             if !self.passed.lock().contains(&hash(&signed)) {
-                let signer = Some(signed.signer).filter(|signer| successors.contains(signer));
+                let signer = Some(signed.signer)
+                    .filter(|signer| *signer != self.cluster.node && needs_its_signer(&signed));
                 by_signer.entry(signer).or_default().push(signed);
             }
         }
@@ -55,8 +56,17 @@ impl Succession {
             batches.extend(mappings.chunks(MAX_MAPPINGS).map(|batch| (*signer, batch)));
         }
         let mut outcome = Outcome::default();
+        let mut reasons = BTreeSet::new();
         for (signer, batch) in batches {
-            let nodes = signer.map_or_else(|| successors.all(), |signer| vec![signer]);
+            let mut nodes = successors.all();
+            nodes.retain(|node| signer.is_none_or(|signer| *node == signer));
+            if nodes.is_empty() {
+                reasons.insert(match signer.filter(|_| !successors.all().is_empty()) {
+                    Some(_) => "the node that has downloaded them is away, leaving or short-lived",
+                    None => "no other node remains",
+                });
+                continue;
+            }
             let ask =
                 |node| successors.ask(node, PeerRequest::Leaving(LeavingRequest::Mappings(batch.to_vec())));
             let Err(failure) = Successors::first(nodes, ask).await else {
@@ -64,18 +74,14 @@ impl Succession {
                 continue;
             };
             // Release 0.17.0 refuses the request, which must not keep this node from leaving.
-            if failure.code != FailureCode::Unsupported && !successors.all().is_empty() {
+            if failure.code != FailureCode::Unsupported {
                 outcome.record(SUBJECT, 0, Err::<(), _>(failure));
                 break;
             }
-            let reason = if successors.all().is_empty() {
-                "no other node remains"
-            } else {
-                "other nodes need an upgrade"
-            };
-            outcome.warnings =
-                vec![format!("once this node is revoked, its URLs are downloaded again: {reason}")];
+            reasons.insert("other nodes need an upgrade");
         }
+        let warning = |reason| format!("once this node is revoked, some URLs are downloaded again: {reason}");
+        outcome.warnings.extend(reasons.into_iter().map(warning));
         Ok(outcome)
     }
 
