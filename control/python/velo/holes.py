@@ -32,7 +32,16 @@ def may_have_holes(descriptor: int, is_complete: bool) -> bool:
 
 
 def fill(memory: memoryview, start: int, end: int) -> None:
-    """Allocates the pages of a range. ``memory`` reaches to the end of its mapping."""
+    """Allocates the pages of a range of a file in memory."""
+    try:
+        map_pages(memory, start, end)
+    except OSError as error:
+        message = "the tmpfs that holds a file has no room for its zeros: free space there, or enlarge it"
+        raise VeloError(message, "full") from error
+
+
+def map_pages(memory: memoryview, start: int, end: int) -> None:
+    """Maps the pages of a range, or raises :class:`OSError`. ``memory`` reaches to the end of its mapping."""
     mapping = memory.obj
     if start >= min(end, len(memory)) or not isinstance(mapping, mmap.mmap):
         return
@@ -45,5 +54,4 @@ def fill(memory: memoryview, start: int, end: int) -> None:
     except OSError as error:
         # Linux before 5.14 does not know the advice.
         if error.errno != errno.EINVAL:
-            message = "the tmpfs that holds a file has no room for its zeros: free space there, or enlarge it"
-            raise VeloError(message, "full") from error
+            raise

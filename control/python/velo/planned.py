@@ -95,10 +95,18 @@ class PlannedFile:
         self.is_complete = is_complete
         self._may_have_holes = holes.may_have_holes(extent.descriptor, is_complete)
 
-    def fill_holes(self, start: int, end: int) -> None:
-        """Makes sure that a range that is ready has its pages."""
+    def map_pages(self, start: int, end: int) -> None:
+        """Makes sure that a range that is ready has its pages.
+
+        The node flushes an arriving file as soon as it is complete, and a page fault then waits for the disk.
+        """
         if self._may_have_holes:
             holes.fill(self.mapped.memory, start, end)
+        elif not self.is_complete:
+            try:
+                holes.map_pages(self.mapped.memory, start, end)
+            except OSError as error:
+                raise VeloError(f"the node's disk cannot read {self.entry.path or 'the file'}: check that disk", "io") from error
 
     def flush(self) -> None:
         """Waits until the disk has the file. A write that it has lost would read as zeros once its page is evicted."""

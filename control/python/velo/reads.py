@@ -110,7 +110,7 @@ class Reader:
         file.consume(start, end)
         if not file.has(start, end):
             self._fetch(file, (start, end))
-        file.fill_holes(start, end)
+        file.map_pages(start, end)
         if self._takes_plans and time.monotonic() >= self._next_update:
             self._move_window((start, end))
         self._position += end - start
