@@ -15,7 +15,7 @@ use velo_peers::messages::PeerRequest;
 use velo_peers::signed::Signed;
 use velo_runtime::boxed;
 
-use super::mapping::{Mappings, needs_its_signer};
+use super::mapping::{Mapped, Mapping, Mappings, needs_its_signer};
 use super::witnesses::Witnesses;
 
 const SUBJECT: &str = "the records of downloaded URLs";
@@ -62,7 +62,7 @@ impl Succession {
             nodes.retain(|node| signer.is_none_or(|signer| *node == signer));
             if nodes.is_empty() {
                 reasons.insert(match signer.filter(|_| !successors.all().is_empty()) {
-                    Some(_) => "the node that has downloaded them is away, leaving or short-lived",
+                    Some(_) => "the node that has signed their records is away, leaving or short-lived",
                     None => "no other node remains",
                 });
                 continue;
@@ -96,8 +96,8 @@ impl Succession {
         }
         let mut adopted = Vec::new();
         let mut for_attesters = BTreeMap::<NodeId, Vec<Signed>>::new();
-        for (mapping, signed) in mappings.iter().filter_map(|signed| self.mappings.sign_instead(signed, from))
-        {
+        for signed in &mappings {
+            let Some((mapping, signed)) = self.renew(signed, from).await else { continue };
             // They pass it on in turn when they leave.
             for attestation in mapping.attestations.iter().filter(|other| other.signer != self.cluster.node) {
                 for_attesters.entry(attestation.signer).or_default().push(signed.clone());
@@ -107,5 +107,14 @@ impl Succession {
         self.witnesses.publish(adopted).await?;
         self.witnesses.send(for_attesters.into_iter().collect());
         Ok(self.mappings.unsaved.save().await?)
+    }
+
+    /// The member may have missed an earlier renewal, so that only this node's form of the mapping is still trusted.
+    async fn renew(&self, signed: &Signed, from: NodeId) -> Option<Mapped> {
+        if let Some(renewed) = self.mappings.sign_instead(signed, from) {
+            return Some(renewed);
+        }
+        let key = signed.decode_unverified::<Mapping>().ok()?.file.key();
+        self.mappings.sign_instead(&self.mappings.get(&key).await?.1, from)
     }
 }
