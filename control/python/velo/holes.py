@@ -1,4 +1,4 @@
-"""Gives the holes of a file in memory their pages before a tensor needs them.
+"""Maps the pages of a file before a tensor needs them, which gives the holes of a file in memory their pages.
 
 The memory tier stores zeros as holes. The first read of a hole through a mapping allocates a page, and a full tmpfs then
 ends the process with SIGBUS, perhaps long after the load.
