@@ -267,7 +267,7 @@ impl Pins {
         Ok(())
     }
 
-    /// Accounts for new files that are pinned, and resolves the pinned roots among them.
+    /// Accounts for new files that are pinned, and updates the pinned roots among them.
     pub fn handle_added(&self, added: &[IndexEntry]) {
         {
             let pins = self.set.lock();
@@ -276,6 +276,9 @@ impl Pins {
             }
         }
         self.resolve_roots(added);
+        // A pin would otherwise keep the pack, and with it everything else in there.
+        let unpacked = self.set.lock().unpacked_in(added);
+        self.refresh(unpacked);
     }
 
     /// Updates the file lists of the unresolved roots that are in `added`.

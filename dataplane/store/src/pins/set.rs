@@ -5,6 +5,8 @@ use std::collections::{HashMap, HashSet};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use crate::catalog::index::IndexEntry;
+use crate::pins::chains::blob_root;
+use crate::volumes::volume::MEMORY;
 
 /// The pinned roots and the files that they protect.
 #[derive(Debug, Default)]
@@ -70,6 +72,15 @@ impl PinSet {
             .filter(|root| ids.contains(&root.blob) || self.is_stored_in(root, &ids))
             .copied()
             .collect()
+    }
+
+    /// Returns the pinned blobs that have got a file of their own on a disk, while their pins protect a pack.
+    pub fn unpacked_in(&self, added: &[IndexEntry]) -> Vec<ObjectId> {
+        let is_in_pack = |root: &ObjectId| {
+            self.root_files.get(root).is_some_and(|files| matches!(files[..], [file] if file != root.blob))
+        };
+        let on_disk = added.iter().filter(|indexed| indexed.record.volume != MEMORY);
+        on_disk.map(|indexed| blob_root(indexed.id)).filter(is_in_pack).collect()
     }
 
     /// Sets the file list of a root.

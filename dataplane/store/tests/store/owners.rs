@@ -75,3 +75,20 @@ fn a_job_frees_only_what_it_has_added_and_nobody_needs() {
     store.release_added(&job, &blobs).unwrap();
     assert_eq!(blobs.map(|blob| store.has(&blob).unwrap()), [true, true, true, false]);
 }
+
+#[test]
+fn a_pin_follows_its_blob_out_of_a_pack() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let tree = put_tree(&store, &[b"kept".to_vec(), b"deleted".to_vec()]);
+    let kept = BlobId::of(b"kept");
+    let pack = store.tree(&tree.blob).unwrap().packs().next().unwrap().blob;
+    store.set_upload_pins(&[kept], true).unwrap();
+    store.unpin(tree).unwrap();
+    cache_blob(&store, b"kept");
+    store.remove_cached(&[kept, pack, tree.blob]).unwrap();
+    assert_eq!(store.locate(&kept).unwrap().map(|(file, _)| file), Some(kept));
+    assert!(!store.has(&BlobId::of(b"deleted")).unwrap());
+    let usage = store.usage().unwrap();
+    assert_eq!(usage.pinned_bytes, usage.used_bytes);
+}
