@@ -229,6 +229,9 @@ impl Payers {
             let base = objects.as_ref().and_then(|objects| objects.base_of(name));
             uploaded.extend(base.unwrap_or_else(|| values.first().and_then(|current| current.id)));
             uploaded.extend(base.map(|_| history.retained(name)).unwrap_or_default());
+            if let Some(kept) = history.kept_by_conflict(name) {
+                uploaded.extend(kept.losers.into_iter().chain(kept.versions));
+            }
         }
         (versions, uploaded.into_iter().map(|id| (id.blob, id)).collect())
     }

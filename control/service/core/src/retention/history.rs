@@ -58,6 +58,14 @@ pub struct History {
     releases_since_ms: u64,
 }
 
+/// The result of [`History::kept_by_conflict`].
+pub struct KeptByConflict {
+    /// The last version of each losing side.
+    pub losers: Vec<ObjectId>,
+    /// The versions in the record of the winning side.
+    pub versions: Vec<ObjectId>,
+}
+
 /// The time at which a rule ends the versions of a removed name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Removals {
@@ -201,6 +209,18 @@ impl History {
         lost.filter(|value| !known.contains(&(value.id, value.written_ms)))
             .filter_map(|value| value.id)
             .collect()
+    }
+
+    /// Returns the versions of both sides, if a name has a conflict. Either may have the only copy of an upload that lost
+    /// in the merge, so their uploads stay until it is resolved.
+    pub fn kept_by_conflict(&self, name: &RefName) -> Option<KeptByConflict> {
+        let refs = self.refs.lock();
+        let state = refs.get(name)?;
+        let conflicts = state.conflicts();
+        (!conflicts.is_empty()).then(|| KeptByConflict {
+            losers: conflicts.iter().filter_map(|conflict| conflict.loser.id()).collect(),
+            versions: state.current.record.values.iter().filter_map(|value| value.id).collect(),
+        })
     }
 
     /// Returns whether a claim is later than the last change of a name, so that its write may be yet to come.

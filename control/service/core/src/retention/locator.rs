@@ -188,6 +188,16 @@ impl Locator {
         None
     }
 
+    /// Returns whether each other member confirms that it lacks the table of a tree.
+    #[boxed]
+    pub async fn all_lack_table(&self, table: BlobId) -> bool {
+        let request = PeerRequest::Retention(RetentionRequest::Parts(table));
+        let replies = self.cluster.request_each(self.cluster.other_members(), &request).await;
+        replies
+            .iter()
+            .all(|(_, reply)| reply.as_ref().is_err_and(|error| error.code() == FailureCode::NotFound))
+    }
+
     /// Returns the packs and files of a tree without storing its table, if a reachable member has that.
     #[boxed]
     pub async fn blobs_of(&self, table: BlobId) -> Option<Vec<BlobId>> {

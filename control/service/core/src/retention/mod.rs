@@ -62,7 +62,7 @@ use velo_runtime::{boxed, now_ms};
 pub use self::census::Census;
 pub use self::collector::Collector;
 pub use self::copies::Copies;
-pub use self::history::History;
+pub use self::history::{History, KeptByConflict};
 use self::inventory::Inventory;
 pub use self::leftovers::Leftovers;
 pub use self::locator::{Holders, Locator, files_of};

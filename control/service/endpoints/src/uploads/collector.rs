@@ -61,6 +61,8 @@ struct References {
     objects: HashSet<BlobId>,
     small: HashSet<BlobId>,
     roots: BTreeSet<ObjectId>,
+    /// The earlier versions that only a conflict makes roots. They may have been freed before it.
+    revived: BTreeSet<ObjectId>,
     /// The bases of all journals with changes, and of those in which this node has objects.
     bases: BTreeSet<ObjectId>,
     own_bases: BTreeSet<ObjectId>,
@@ -158,13 +160,13 @@ impl Collector {
         let mut found = References::default();
         found.roots.extend(self.policies.lock().iter().map(|(id, ..)| *id));
         found.roots.extend(self.bases.names.refs().iter_live().filter_map(|state| state.current.id()));
-        let conflicted = Vec::from_iter(self.bases.names.refs().conflicted().cloned());
-        for state in conflicted {
-            // Either side may have the only copy of an object that lost in the merge.
-            found.roots.extend(state.conflicts().iter().filter_map(|conflict| conflict.loser.id()));
-            let purged = self.purged(state.name());
-            let ids = state.current.record.values.iter().filter_map(|value| value.id);
-            found.roots.extend(ids.filter(|id| !purged.contains(id)));
+        let conflicted =
+            Vec::from_iter(self.bases.names.refs().conflicted().map(|state| state.name().clone()));
+        for name in conflicted {
+            let Some(kept) = self.history.kept_by_conflict(&name) else { continue };
+            found.roots.extend(kept.losers);
+            let purged = self.purged(&name);
+            found.revived.extend(kept.versions.into_iter().filter(|id| !purged.contains(id)));
         }
         found.roots.extend(self.retained());
         for (name, journal) in self.bases.replica.storage.journals().iter() {
@@ -189,6 +191,7 @@ impl Collector {
                 }
             }
         }
+        found.revived.retain(|id| found.roots.insert(*id));
         found
     }
 
@@ -200,7 +203,8 @@ impl Collector {
         let references = self.references();
         self.pin_bases(&references).await?;
         self.restore(&references.roots).await?;
-        let References { objects: mut needed, small, roots, published, own_published, .. } = references;
+        let References { objects: mut needed, small, roots, revived, published, own_published, .. } =
+            references;
         let mut packed = HashSet::new();
         let mut containers = Vec::from_iter(roots.iter().map(|root| root.blob));
         let (pinned, unpinned): (Vec<ObjectId>, Vec<ObjectId>) = roots
@@ -231,8 +235,8 @@ impl Collector {
         let mut candidates = if self.pins.is_subset(&needed) { own_published } else { published };
         candidates
             .retain(|root| unpinned.binary_search(root).is_ok() && !self.skipped.lock().contains_key(root));
-        let mut adoptions =
-            stream::iter(candidates).map(|root| self.adopt(root)).buffer_unordered(CONCURRENT_TABLES);
+        let adopt = |root| self.adopt(root, revived.contains(&root));
+        let mut adoptions = stream::iter(candidates).map(adopt).buffer_unordered(CONCURRENT_TABLES);
         while let Some(blobs) = adoptions.next().await {
             needed.extend(blobs?);
         }
@@ -267,9 +271,10 @@ impl Collector {
 
     /// Pins the table of another node's publication if it contains uploads of this node. The pin identifies
     /// the root after the journal has forgotten it. Returns the pins that the root needs.
-    async fn adopt(&self, root: ObjectId) -> Result<Vec<BlobId>, UploadError> {
+    async fn adopt(&self, root: ObjectId, may_be_freed: bool) -> Result<Vec<BlobId>, UploadError> {
         let Ok(table) = self.bases.content.load_table(root).await else {
-            self.skipped.lock().insert(root, Some(Instant::now() + MISSING_TABLE_BACKOFF));
+            let is_freed = may_be_freed && self.retention.locator.all_lack_table(root.blob).await;
+            self.skipped.lock().insert(root, (!is_freed).then(|| Instant::now() + MISSING_TABLE_BACKOFF));
             return Ok(Vec::new());
         };
         let pinned: Vec<BlobId> = parts(&table).filter(|blob| self.pins.contains(blob)).collect();
