@@ -79,7 +79,8 @@ pub(super) async fn users(context: &Context, ids: &BTreeSet<ObjectId>) -> Result
     }
     // A put has a pin, then a write, and then a version. Reading them in that order misses none.
     let pins = pins::of(&context.velod, ids).await?;
-    users.uses.extend(context.writes.pending(ids, &context.names.refs()));
+    let _ = context.history.update().await;
+    users.uses.extend(context.writes.pending(ids, &context.history));
     let _ = context.history.update().await;
     for name in context.history.names() {
         if !name.as_str().starts_with(DELTAS) || is_package(name.as_str()) {

@@ -6,9 +6,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::ObjectId;
-use velo_peers::refs::{RefName, Refs};
+use velo_peers::refs::RefName;
 use velo_peers::retention::order::{Relation, Use};
 use velo_socket::Claim;
+
+use crate::retention::history::History;
 
 /// Time within which the order follows its fence, and a write its claim.
 const LIFETIME: Duration = Duration::from_secs(600);
@@ -25,8 +27,9 @@ pub(super) struct Write {
 }
 
 impl Write {
-    fn has_taken_effect(&self, refs: &Refs) -> bool {
-        let values = refs.get(&self.name).map_or(&[][..], |state| &state.current.record.values);
+    /// The archive counts too, because the record of a busy name soon drops the version.
+    fn has_taken_effect(&self, history: &History) -> bool {
+        let values = history.local(&self.name);
         values.iter().any(|value| value.version > self.after_version && value.id == Some(self.id))
     }
 }
@@ -88,13 +91,15 @@ impl Writes {
     }
 
     /// Returns the writes of this content that the names do not show yet.
-    pub(super) fn pending(&self, ids: &BTreeSet<ObjectId>, refs: &Refs) -> Vec<Use> {
+    pub(super) fn pending(&self, ids: &BTreeSet<ObjectId>, history: &History) -> Vec<Use> {
         let mut state = self.0.lock();
-        state.promised.retain(|(write, since)| since.elapsed() < LIFETIME && !write.has_taken_effect(refs));
+        state
+            .promised
+            .retain(|(write, since)| since.elapsed() < LIFETIME && !write.has_taken_effect(history));
         let running = state.running.values().map(|write| (write, Relation::Writing));
         running
             .chain(state.promised.iter().map(|(write, _)| (write, Relation::Promised)))
-            .filter(|(write, _)| ids.contains(&write.id) && !write.has_taken_effect(refs))
+            .filter(|(write, _)| ids.contains(&write.id) && !write.has_taken_effect(history))
             .map(|(write, relation)| Use::new(&write.name, write.id, relation))
             .collect()
     }
