@@ -14,6 +14,7 @@ use velo_repositories::Repositories;
 use crate::entry::Entry;
 use crate::locks::Locks;
 use crate::manifest::{Manifest, settings_key};
+use crate::marks::Marks;
 use crate::record::Settings;
 
 /// The number of objects or entries that one operation handles at a time.
@@ -41,6 +42,7 @@ pub(crate) struct Context {
     pub(crate) origin: Arc<Origin>,
     pub(crate) manifest: Manifest,
     pub(crate) locks: Locks,
+    pub(crate) marks: Marks,
     /// The id of this cluster.
     pub(crate) cluster: String,
     /// Keeps the writes of the settings in order.
@@ -57,6 +59,7 @@ impl Context {
             repositories,
             origin,
             locks: Locks::new(manifest.clone()),
+            marks: Marks::default(),
             manifest,
             cluster: hex::encode(core.cluster.id),
             settings_lock: ().into(),

@@ -7,6 +7,7 @@
 //! | `context`, `objects` | the services below; the objects of a version |
 //! | `packs` | stores the small files of uploads once |
 //! | `versions` | decides which versions belong into the backup, and which are released |
+//! | `marks` | finds the versions that were wrongly taken for another history |
 //! | `save`, `tasks`, `scheduler` | back one name up; on the right node; for all names with a policy |
 //! | `status`, `restore`, `settings`, `verify`, `prune` | the commands |
 //!
@@ -19,6 +20,7 @@ mod context;
 mod entry;
 mod locks;
 mod manifest;
+mod marks;
 mod objects;
 mod packs;
 mod prune;

@@ -39,6 +39,7 @@ pub(crate) struct Progress {
 #[boxed]
 pub(crate) async fn name(context: &Context, name: &RefName, progress: &Progress) -> Result<bool, Failure> {
     let core = &context.core;
+    let refuted = context.marks.refuted(name, &core.retention.history);
     let mut wanted = versions::kept(core, name);
     let mut entries = context.own_entries(name).await?;
     wanted.extend(versions::revived(core, name, &entries));
@@ -100,7 +101,9 @@ pub(crate) async fn name(context: &Context, name: &RefName, progress: &Progress)
             "its backup is damaged: put the content again, and run `velo backup verify`",
         ));
     }
-    result.map(|()| is_finished)
+    result?;
+    context.marks.remove(name, &refuted);
+    Ok(is_finished)
 }
 
 /// Makes the saved versions that the cluster does not know readable, and marks those of another history. Returns whether
@@ -132,6 +135,7 @@ async fn note_lost_versions(
     }
     for entry in &diverging {
         tracing::warn!(version = entry.label(), id = %entry.id, "the backup keeps a version that the cluster has lost");
+        context.marks.add(name, entry.value());
         context.manifest.mark_diverged(entry, now_ms()).await?;
     }
     Ok(!diverging.is_empty())

@@ -43,7 +43,11 @@ fn scan(tasks: &Tasks) -> VecDeque<RefName> {
     let mut own = covered_names(&tasks.core);
     if !own.is_empty() {
         let members = tasks.members();
-        own.retain(|name, _| tasks.responsible(name, &members) == tasks.core.node);
+        let has_wrong_mark = |name: &RefName| {
+            let history = &tasks.core.retention.history;
+            tasks.context().is_ok_and(|context| !context.marks.refuted(name, history).is_empty())
+        };
+        own.retain(|name, _| tasks.responsible(name, &members) == tasks.core.node || has_wrong_mark(name));
     }
     let changes = tasks.change_count();
     let mut names = tasks.names.lock();

@@ -102,8 +102,13 @@ pub(crate) fn diverging<'a>(known: &[Value], entries: &'a [Entry]) -> Vec<&'a En
     let is_unknown =
         |entry: &&Entry| entry.is_in_history() && !known.contains(&entry.value()) && !is_renumbered(entry);
     let mut unknown = Vec::from_iter(entries.iter().filter(is_unknown));
+    // A later version with an earlier time shows that a clock was wrong.
+    let has_true_time = |own: &Value| {
+        known.iter().all(|later| later.version <= own.version || later.written_ms >= own.written_ms)
+    };
     let contradicts = |own: &Value, entry: &Entry| {
-        entry.version == own.version || entry.version > own.version && entry.written_ms < own.written_ms
+        entry.version == own.version
+            || entry.version > own.version && entry.written_ms < own.written_ms && has_true_time(own)
     };
     let fork = known.iter().rev().find(|own| unknown.iter().any(|entry| contradicts(own, entry)));
     unknown.retain(|entry| fork.is_some_and(|fork| entry.version >= fork.version));
@@ -208,6 +213,7 @@ mod tests {
         let saved = [(3, 30), (2, 20), (1, 10)];
         assert_eq!(diverging(&[(1, 10)], &saved), [0; 0], "this node may only be slow");
         assert_eq!(diverging(&[(5, 50), (4, 40), (3, 30)], &saved), [0; 0], "the record has moved on");
+        assert_eq!(diverging(&[(2, 20), (1, 90)], &[(3, 30)]), [0; 0], "the first writer's clock was fast");
         assert_eq!(diverging(&[(2, 40), (1, 10)], &saved), [30, 20]);
         assert_eq!(diverging(&[(2, 15), (1, 10)], &saved), [30, 20], "the new host's clock is slow");
         assert_eq!(diverging(&[(2, 40), (1, 10)], &[(3, 30)]), [30], "a rule has released the others");
