@@ -72,9 +72,15 @@ power() {
 }
 
 checker() {
-  "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" &&
-    # A leaving node has the last copy of a publication, whose objects are deleted later.
-    "$target/debug/velo-checker" simulated --seed 301399
+  local seed seeds=(
+    301399   # A leaving node has the last copy of a publication, whose objects are deleted later.
+    83758438 # A conflict keeps an upload that was deleted.
+    83758422 # A conflict makes a version a root again after it was freed.
+    83758203 # Purged content is put again, and ten versions follow before the next purge.
+    83758240 # The side of a partition that loses has marked the winner's versions as diverged.
+  )
+  "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
+  for seed in "${seeds[@]}"; do "$target/debug/velo-checker" simulated --seed "$seed" || return; done
 }
 
 openapi() { tests/openapi/run "$target/debug/velo"; }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use md5::{Digest, Md5};
 
 use super::api::Api;
-use crate::operation::{Key, UPLOAD_NAME};
+use crate::operation::{KEYS, Key, UPLOAD_NAME};
 use crate::world::{HttpRequest, HttpResponse, Port, S3_KEYS, World};
 
 const HOST: &str = "localhost";
@@ -51,8 +51,7 @@ impl<W: World> Bucket<'_, W> {
 
     /// Returns the listed ETag of each key. A listing fetches no object.
     pub async fn etags(&self) -> Result<Vec<(String, String)>> {
-        let prefix = UPLOAD_NAME.replace('/', "%2F").replace(':', "%3A");
-        let response = self.send("GET", format!("/velo?list-type=2&prefix={prefix}%2F"), &[]).await?;
+        let response = self.send("GET", format!("/velo?list-type=2&prefix={}", prefix()), &[]).await?;
         let text = String::from_utf8(response.body)?;
         let entry = |xml: &str| {
             let field = |tag| xml.split(['<', '>']).skip_while(|part| *part != tag).nth(1);
@@ -60,6 +59,26 @@ impl<W: World> Bucket<'_, W> {
             Some((field("Key")?.rsplit('/').next()?.to_owned(), etag))
         };
         Ok(text.split("<Contents>").filter_map(entry).collect())
+    }
+
+    /// Returns the size of the parts of the node's unfinished multipart uploads.
+    pub async fn unfinished_bytes(&self) -> Result<u64> {
+        let mut bytes = 0;
+        for key in KEYS {
+            for id in self.list(format!("/velo?prefix={}{key}&uploads=", prefix()), "UploadId").await? {
+                for size in self.list(format!("{}?uploadId={id}", path(key)), "Size").await? {
+                    bytes += size.parse::<u64>()?;
+                }
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the text of each element of a listing that has this tag.
+    async fn list(&self, target: String, tag: &str) -> Result<Vec<String>> {
+        let text = String::from_utf8(self.send("GET", target, &[]).await?.body)?;
+        let start = format!("<{tag}>");
+        Ok(text.split(&start).skip(1).filter_map(|rest| Some(rest.split_once('<')?.0.to_owned())).collect())
     }
 
     async fn send(&self, method: &str, target: String, body: &[u8]) -> Result<HttpResponse> {
@@ -79,6 +98,11 @@ impl<W: World> Bucket<'_, W> {
 pub fn has_etag(bytes: &[u8], etag: &str) -> bool {
     let digest = Md5::digest(bytes);
     etag == hex::encode(digest) || etag == hex::encode(Md5::digest(digest)) + "-1"
+}
+
+/// Returns the beginning of all keys, encoded for a query.
+fn prefix() -> String {
+    UPLOAD_NAME.replace('/', "%2F").replace(':', "%3A") + "%2F"
 }
 
 fn path(key: Key) -> String {

@@ -43,7 +43,8 @@ impl Model {
         }
         self.has_purged |= matches!(call.action, Action::PurgeName { .. } | Action::PurgeVersion { .. });
         match call.action {
-            Action::Put { item, name, copies, while_kept, to_origin, .. } => {
+            Action::Put { item, name, copies, while_kept, to_origin, base } => {
+                self.bases.extend(base);
                 self.store(node, item, name.map_or(Owner::UnnamedPut(call.caller), Owner::Version), outcome);
                 // The copy in the origin may take the place of the node's own.
                 for claim in &mut self.claims {

@@ -90,7 +90,9 @@ impl Model {
         let later = std::mem::replace(self, archive);
         self.catalog = later.catalog;
         self.keepers = later.keepers;
-        self.disks = later.disks;
+        let archived = std::mem::replace(&mut self.disks, later.disks);
+        // The origin does not return with the nodes.
+        self.excuse_origin_losses(&archived);
         self.has_purged |= later.has_purged;
         self.fleet.is_origin_down = later.fleet.is_origin_down;
         let policies = std::mem::take(&mut self.backup.policies);

@@ -85,6 +85,8 @@ pub struct Model {
     pub has_purged: bool,
     /// The content that may be in the cluster: all that was written, and not surely purged since.
     pub written: BTreeSet<Item>,
+    /// The bases of puts. A put fetches their files even if only the origin has them, as after the loss of a cluster.
+    pub bases: BTreeSet<Item>,
     /// The objects and parts that were acknowledged.
     pub uploaded: BTreeSet<Item>,
     /// The content that a purge may erase.
@@ -218,8 +220,18 @@ impl Model {
         self.claims = claims;
     }
 
+    /// Records what the origin has lost since it had the content of `before`.
+    pub fn excuse_origin_losses(&mut self, before: &Disks) {
+        for item in self.catalog.items() {
+            let content = &self.catalog[item];
+            if before.is_in_origin(content) && !self.disks.is_in_origin(content) {
+                self.excuse_origin(item);
+            }
+        }
+    }
+
     /// Records that the origin loses its copy of some content.
-    pub fn excuse_origin(&mut self, item: Item) {
+    fn excuse_origin(&mut self, item: Item) {
         self.claims.retain_mut(|claim| match &mut claim.place {
             Place::Copies(copies) if claim.item == item => {
                 *copies = copies.saturating_sub(1);
@@ -238,20 +250,19 @@ impl Model {
     /// Records that a node may give its pins to other nodes.
     pub fn hand_over(&mut self, node: NodeIndex) {
         self.duplicate_pins(node);
-        self.moved.extend(self.versions_on(node));
+        self.moved.extend(self.versions_on(node, Presence::Pinned));
     }
 
-    fn versions_on(&self, node: NodeIndex) -> Vec<(Name, Item)> {
+    fn versions_on(&self, node: NodeIndex, least: Presence) -> Vec<(Name, Item)> {
         let versions = self.names.versions.iter().map(|version| (version.name, version.item));
-        versions
-            .filter(|(_, item)| self.disks.presence(node, &self.catalog[*item]) == Presence::Pinned)
-            .collect()
+        versions.filter(|(_, item)| self.disks.presence(node, &self.catalog[*item]) >= least).collect()
     }
 
     /// Records that the clock of a node goes back. Its pins then seem later than the next versions of their names, which
-    /// delays their release for longer than a run lasts.
+    /// delays their release for longer than a run lasts. A released version gets its old time back with its pin.
     pub fn delay_releases(&mut self, node: NodeIndex) {
-        self.possible_pins.extend(self.versions_on(node).into_iter().map(|(_, item)| (item, Some(node))));
+        let versions = self.versions_on(node, Presence::Cached);
+        self.possible_pins.extend(versions.into_iter().map(|(_, item)| (item, Some(node))));
     }
 
     /// Removes a node. The claims that were not excused must hold without it.
@@ -279,7 +290,8 @@ impl Model {
         let marks = |items: &BTreeSet<Item>| {
             BTreeSet::from_iter(items.iter().flat_map(|&item| &self.catalog[item].marks).copied())
         };
-        &marks(&self.erased) - &marks(&(&self.written | &self.fleet.members[&node].restored))
+        let others = &self.written | &(&self.bases - &self.erased);
+        &marks(&self.erased) - &marks(&(&others | &self.fleet.members[&node].restored))
     }
 
     pub fn describe(&self, item: Item) -> String {

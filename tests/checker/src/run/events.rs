@@ -193,12 +193,7 @@ impl<W: World> Run<'_, W> {
     fn excuse_origin_losses(&mut self) {
         let before = self.model.disks.clone();
         self.model.disks.read_origin(&self.origin_files());
-        for item in self.model.catalog.items() {
-            let content = &self.model.catalog[item];
-            if before.is_in_origin(content) && !self.model.disks.is_in_origin(content) {
-                self.model.excuse_origin(item);
-            }
-        }
+        self.model.excuse_origin_losses(&before);
     }
 
     pub(super) async fn start(&mut self, node: NodeIndex) -> Result<()> {

@@ -6,10 +6,11 @@ use velo_api::PrefixUsage;
 use velo_object::BlobId;
 
 use super::Run;
+use crate::client::bucket::Bucket;
 use crate::content::{Item, Shape};
 use crate::disks::Presence;
 use crate::model::Model;
-use crate::operation::{KEYS, TEAMS};
+use crate::operation::{KEYS, TEAMS, UPLOAD_NAME, team_of};
 use crate::report::{Promise, Verdict};
 use crate::world::World;
 
@@ -72,7 +73,12 @@ pub(super) async fn compare<W: World>(run: &Run<'_, W>) -> Vec<Verdict> {
             format!("{} bytes in {kept:#?}, but {paid:#?} in {usage:#?}", total_bytes(model, items))
         };
         let is_enough = usage.used_bytes >= total_bytes(model, &surely);
-        let is_justified = usage.used_bytes <= total_bytes(model, &possibly) + published_bytes;
+        let excess_bytes = usage.used_bytes.saturating_sub(total_bytes(model, &possibly) + published_bytes);
+        // The parts of an unfinished upload take space of their own, even if the store has the same bytes.
+        let bucket = Bucket(run.api(model.fleet.authority));
+        let is_justified = excess_bytes == 0
+            || team == team_of(UPLOAD_NAME)
+                && bucket.unfinished_bytes().await.is_ok_and(|bytes| excess_bytes <= bytes);
         verdicts.push(
             Promise::Usage.requires(is_enough, "a team keeps more than it pays for", || details(&surely)),
         );
