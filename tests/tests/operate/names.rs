@@ -190,3 +190,21 @@ fn fenced_names_need_etcd_instead_of_the_voters() {
     assert_eq!(read(node, "prod/m")["version"], 10);
     node.ok(&["ref", "set", "other", &id(1)]);
 }
+
+#[test]
+fn a_change_that_bypasses_the_fence_is_reported() {
+    let scratch = tempfile::tempdir().expect("a folder");
+    let Some(etcd) = etcd(scratch.path()) else { return };
+    let extra = format!("[names]\nfenced = [\"prod/\"]\n[repositories]\netcd = [\"{}\"]\n", etcd.url());
+    let mut cluster = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
+    cluster.join(&Settings::default());
+    cluster.wait_for_members();
+    let [fenced, other] = [0, 1].map(|index| &cluster.nodes[index]);
+    let warns = || String::from_utf8_lossy(&fenced.run(&["status"]).stdout).contains("`prod/m` without etcd");
+    wait_until("etcd serves", || fenced.run(&["ref", "set", "prod/m", &id(0)]).status.success());
+    assert!(!warns());
+    other.ok(&["ref", "set", "prod/m", &id(1)]);
+    wait_until("the fenced node warns", warns);
+    fenced.ok(&["ref", "set", "prod/m", &id(2)]);
+    assert!(!warns());
+}

@@ -7,8 +7,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use serde_json::json;
+use velo_object::NodeId;
 use velo_paxos::{Host, Replica, WriteError};
-use velo_peers::refs::{Branch, Change, RefName, RefState, Refs, SignedState};
+use velo_peers::refs::{Branch, Change, RefName, RefState, Refs, SignedState, is_internal};
 use velo_runtime::now_ms;
 
 use super::error::ChangeError;
@@ -16,6 +17,11 @@ use crate::etcd::EtcdClient;
 
 /// Time after which a change that keeps losing against others gives up.
 const DEADLINE: Duration = Duration::from_secs(40);
+
+/// Returns the branch of all changes that etcd orders.
+fn branch() -> Branch {
+    Branch::with_quorum(b"etcd")
+}
 
 /// The fenced names.
 pub(super) struct Fence {
@@ -27,6 +33,17 @@ pub(super) struct Fence {
 impl Fence {
     pub(super) fn covers(&self, name: &RefName) -> bool {
         self.prefixes.iter().any(|prefix| name.as_str().starts_with(prefix))
+    }
+
+    /// Returns a name whose last change is later than `since_ms` and has bypassed etcd, with the node that made it.
+    pub(super) fn bypassed(&self, refs: &Refs, since_ms: u64) -> Option<(RefName, NodeId)> {
+        let is_bypassed = |state: &&RefState| {
+            !is_internal(state.name().as_str())
+                && state.current.value().written_ms > since_ms
+                && state.current.branch() != branch()
+        };
+        let state = self.prefixes.iter().flat_map(|prefix| refs.all_with_prefix(prefix)).find(is_bypassed)?;
+        Some((state.name().clone(), state.current.writer()))
     }
 
     /// Changes a name, and returns the written state.
@@ -59,9 +76,7 @@ impl Fence {
             let state = {
                 let refs = refs.lock();
                 refs.check_change(change)?;
-                refs.successor(name, change.id, now_ms(), Branch::with_quorum(b"etcd"), |record| {
-                    host.sign(record)
-                })?
+                refs.successor(name, change.id, now_ms(), branch(), |record| host.sign(record))?
             };
             let value = STANDARD.encode(postcard::to_stdvec(&state.to_signed()).expect("plain data"));
             let transaction = json!({

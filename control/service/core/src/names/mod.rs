@@ -177,6 +177,12 @@ impl Names {
         self.fence.as_ref().is_some_and(|fence| fence.covers(name))
     }
 
+    /// Returns a fenced name that was changed without etcd while this node ran, and the name of the node that did so.
+    pub fn bypassed_fence(&self) -> Option<(RefName, String)> {
+        let (name, writer) = self.fence.as_ref()?.bypassed(&self.refs(), self.cluster.started_ms)?;
+        Some((name, self.cluster.name_of(&writer)))
+    }
+
     async fn learn(&self, states: Vec<RefState>) -> Result<(), ChangeError> {
         let replica = Arc::clone(&self.replica);
         run_to_completion(async move { replica.learn(states).await }).await.map_err(ChangeError::from_storage)

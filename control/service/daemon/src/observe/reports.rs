@@ -134,6 +134,12 @@ impl ReportProblems for Names {
             let text = "no majority of the voters for names is running, so changes with `--expect` fail: start the nodes that `velo ref voters` lists, or run `velo ref voters --reset` if they are lost for good";
             problems.push((Severity::Warning, text.to_owned()));
         }
+        if let Some((name, node)) = self.bypassed_fence() {
+            let text = format!(
+                "node {node} has changed `{name}` without etcd: give all nodes the same `names.fenced` and `repositories.etcd`"
+            );
+            problems.push((Severity::Warning, text));
+        }
         let refs = self.refs();
         let listed: Vec<String> =
             refs.conflicted().take(MAX_LISTED).map(|state| format!("`{}`", state.name())).collect();
