@@ -22,4 +22,4 @@ mod writes;
 
 pub use supervise::{Exit, run};
 pub use tenant::{Access, Limits, Mount, Tenant};
-pub use writes::Writes;
+pub use writes::{Writes, saved_base};

@@ -7,10 +7,11 @@
 //! | `LAYER/files/` | the files that were created or changed |
 //! | `LAYER/removed` | the paths that were removed, each with a zero byte after it |
 //! | `LAYER/replaced` | likewise, the directories that hide all that the content below has in them |
+//! | `LAYER/base` | the id of the content below, if it has one. Releases before 0.18.0 neither write nor read it |
 //!
 //! `LAYER` is `root`, `project`, or the path of a mount with `%2F` for each slash.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -25,6 +26,7 @@ use crate::setup::Step;
 const FILES: &str = "files";
 const REMOVED: &str = "removed";
 const REPLACED: &str = "replaced";
+const BASE: &str = "base";
 
 /// The place of one overlay's writes.
 #[derive(Debug, Clone)]
@@ -72,6 +74,13 @@ fn walk(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<(PathBuf, 
 /// Returns the directory with the saved files of a layer.
 pub fn saved_files(saved: &Path, name: &str) -> PathBuf {
     saved.join(name).join(FILES)
+}
+
+/// Returns the id of the content over which the writes to a path of the tenant were saved, if that is recorded.
+pub fn saved_base(saved: &Path, dest: &Path, project: Option<&Path>) -> Option<String> {
+    let path = saved.join(layer_name(dest, project)).join(BASE);
+    path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
+    fs::read_to_string(path).ok()
 }
 
 /// Returns the steps that fill a layer from saved writes. Symbolic links come last, so that nothing is written through one.
@@ -135,16 +144,17 @@ pub struct Writes {
 }
 
 impl Writes {
-    /// Copies them into an empty directory. Sockets and pipes are left out.
-    pub fn save(&self, dir: &Path) -> Result<()> {
+    /// Copies them into an empty directory. Sockets and pipes are left out. `bases` has the ids of the content at paths of
+    /// the tenant.
+    pub fn save(&self, dir: &Path, bases: &BTreeMap<PathBuf, String>) -> Result<()> {
         let save = |layer: &Layer| {
-            self.save_layer(layer, dir)
+            self.save_layer(layer, dir, bases.get(&layer.dest))
                 .with_context(|| format!("cannot read the writes to {}", layer.dest.display()))
         };
         self.layers.iter().try_for_each(save)
     }
 
-    fn save_layer(&self, layer: &Layer, dir: &Path) -> Result<()> {
+    fn save_layer(&self, layer: &Layer, dir: &Path, base: Option<&String>) -> Result<()> {
         let upper = PathBuf::from(format!("/proc/self/fd/{}/{}", self.scratch.as_raw_fd(), layer.upper));
         let entries = walk(&upper, |path| !self.generated.contains(&layer.dest.join(path)))?;
         if entries.is_empty() {
@@ -173,6 +183,7 @@ impl Writes {
                 fs::copy(source, dest).with_context(|| format!("cannot copy {}", path.display()))?;
             }
         }
+        base.map(|id| fs::write(files.with_file_name(BASE), id)).transpose()?;
         fs::write(files.with_file_name(REMOVED), removed)?;
         Ok(fs::write(files.with_file_name(REPLACED), replaced)?)
     }

@@ -51,6 +51,15 @@ fn another_node_continues_from_the_saved_writes() {
     let files = "folder kept folder/link /model/folder /model/kept /model/weights\noriginal\nmore\nstate";
     assert_eq!(stdout(&mut resume(&options)), format!("{files}\n{sum}"));
     assert_eq!(stdout(&mut resume(&[&options[..], &["--copy"]].concat())), format!("{files}\nagain\n{sum}"));
+    let warns = || {
+        String::from_utf8(resume(&options).output().unwrap().stderr)
+            .unwrap()
+            .contains("/model has other content")
+    };
+    assert!(!warns());
+    write(&model.join("kept"), "changed\n");
+    cluster.nodes[1].ok(&["put", text(&model), "--name", "model"]);
+    assert!(warns());
     assert_fails(&mut resume(&options[..2]), "has writes to `/model`");
     assert_fails(&mut run(&cluster, &["--restore", "model"], "true"), "--restore has writes");
 }

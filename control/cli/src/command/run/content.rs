@@ -1,7 +1,8 @@
 //! The content of one tenant: copies in the pool, mounts that read it while it arrives, and its saved writes.
 
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use velo_env::{Cluster, Pool};
 use velo_mount::{FetchOptions, Mounted, Subject};
 use velo_object::{ObjectId, ObjectKind};
 use velo_peers::refs::RefName;
-use velo_sandbox::Writes;
+use velo_sandbox::{Tenant, Writes, saved_base};
 use velo_socket::Priority;
 
 use crate::environments::NodeCluster;
@@ -38,9 +39,26 @@ pub(super) struct Held {
     locks: Vec<File>,
     /// The mounts that this process serves, each in a private directory.
     mounts: Vec<(Mounted, TempDir)>,
+    /// The id of the content at each path of the tenant.
+    pub(super) bases: BTreeMap<PathBuf, String>,
 }
 
 impl Held {
+    /// Warns of restored writes that lie over other content than when they were saved.
+    pub(super) fn warn_of_other_bases(&self, node: &Node, tenant: &Tenant) {
+        let Some(saved) = &tenant.restore else { return };
+        let project = tenant.project.as_ref().map(|(project, _)| project.as_path());
+        for (dest, id) in &self.bases {
+            let earlier = saved_base(saved, dest, project).and_then(|text| text.parse::<ObjectId>().ok());
+            if let Some(earlier) = earlier.filter(|earlier| earlier.to_string() != *id) {
+                node.output.warn(format!(
+                    "{} has other content than when its writes were saved: give {earlier} to continue with that",
+                    dest.display()
+                ));
+            }
+        }
+    }
+
     /// Removes the mounts from the host. The tenant's overlays keep them, so nothing is left if this process is killed.
     pub(super) fn hide_mounts(&self) {
         for (_, dir) in &self.mounts {
@@ -81,14 +99,25 @@ impl<'a> Content<'a> {
         Ok(imported.id)
     }
 
-    /// Returns the path of an id, name or URL in the pool.
-    pub(super) fn unpack(&mut self, what: &str, kind: Option<ObjectKind>) -> Result<PathBuf> {
+    fn resolve_kind(&self, what: &str, kind: ObjectKind) -> Result<ObjectId> {
         let id = self.resolve(what)?;
-        if kind.is_some_and(|kind| kind != id.kind) {
+        if kind != id.kind {
             return Err(Failure::usage(format!(
                 "{id} is of the wrong kind: --rootfs and --restore take a tree, and --blob a blob"
             )));
         }
+        Ok(id)
+    }
+
+    /// Returns the path of an id, name or URL in the pool.
+    pub(super) fn unpack(&mut self, what: &str, kind: ObjectKind) -> Result<PathBuf> {
+        self.unpack_id(self.resolve_kind(what, kind)?)
+    }
+
+    /// Like [`Self::unpack`], for the root file system.
+    pub(super) fn unpack_root(&mut self, what: &str) -> Result<PathBuf> {
+        let id = self.resolve_kind(what, ObjectKind::Tree)?;
+        self.held.bases.insert("/".into(), id.to_string());
         self.unpack_id(id)
     }
 
@@ -105,11 +134,13 @@ impl<'a> Content<'a> {
         Ok(unpacked.path())
     }
 
-    /// Like [`Self::unpack`], but mounts a tree that the pool lacks, if this user can use FUSE.
-    pub(super) fn mount(&mut self, what: &str) -> Result<PathBuf> {
+    /// Like [`Self::unpack`], for the content at `dest`. Unless it `copies`, it mounts a tree that the pool lacks, if this
+    /// user can use FUSE.
+    pub(super) fn mount(&mut self, what: &str, dest: &Path, copies: bool) -> Result<PathBuf> {
         let id = self.resolve(what)?;
         let node = self.node;
-        if id.kind == ObjectKind::Blob || self.pool.find(id, false).is_some() {
+        self.held.bases.insert(dest.to_owned(), id.to_string());
+        if copies || id.kind == ObjectKind::Blob || self.pool.find(id, false).is_some() {
             return self.unpack_id(id);
         }
         let limits = Limits {
@@ -151,10 +182,16 @@ impl<'a> Content<'a> {
 }
 
 /// Stores and pins the writes of a tenant, and points a name at them.
-pub(super) fn save(node: &Node, pool: &Pool, writes: &Writes, name: &RefName) -> Result<()> {
+pub(super) fn save(
+    node: &Node,
+    pool: &Pool,
+    writes: &Writes,
+    bases: &BTreeMap<PathBuf, String>,
+    name: &RefName,
+) -> Result<()> {
     let dir = pool.scratch()?;
     let mut progress = Progress::begin(&node.output, "saving", 0);
-    writes.save(dir.path())?;
+    writes.save(dir.path(), bases)?;
     let summary = put::put(
         &mut node.velod_as(velo_socket::Owner::Version(name.to_string()))?,
         dir.path(),

@@ -135,13 +135,15 @@ impl Run {
         let tenant = self.into_tenant(node, &mut content)?;
         // An open pool would block `velo env prune`.
         let held = content.close_pool();
+        held.warn_of_other_bases(node, &tenant);
         let mut end = velo_sandbox::run(&tenant, || held.hide_mounts())?;
+        let bases = held.bases.clone();
         drop(held);
         if end.out_of_memory {
             node.output.warn("a process of the tenant was killed for lack of memory: raise --memory");
         }
         if let Some((name, writes)) = save.zip(end.writes.take()) {
-            content::save(node, &pool.open()?, &writes, &name)
+            content::save(node, &pool.open()?, &writes, &bases, &name)
                 .with_context(|| format!("cannot save the writes as {name}"))?;
         }
         end.repeat_interrupt();
@@ -153,9 +155,9 @@ impl Run {
             command: self.command,
             variables: vec![("PATH".into(), SYSTEM_PATH.into()), ("HOME".into(), "/tmp".into())],
             workdir: "/".into(),
-            root: self.rootfs.map(|name| content.unpack(&name, Some(ObjectKind::Tree))).transpose()?,
+            root: self.rootfs.map(|name| content.unpack_root(&name)).transpose()?,
             devices: self.device.iter().map(|path| devices(path)).collect::<Result<Vec<_>>>()?.concat(),
-            restore: self.restore.map(|name| content.unpack(&name, Some(ObjectKind::Tree))).transpose()?,
+            restore: self.restore.map(|name| content.unpack(&name, ObjectKind::Tree)).transpose()?,
             keeps_writes: self.save.is_some(),
             host_network: self.net == Network::Host,
             scratch_bytes: self.scratch,
@@ -169,7 +171,7 @@ impl Run {
             ..Tenant::default()
         };
         for (name, dest) in self.mount {
-            let source = if self.copy { content.unpack(&name, None)? } else { content.mount(&name)? };
+            let source = content.mount(&name, dest.as_ref(), self.copy)?;
             let access = if source.is_dir() { Access::Overlay } else { Access::ReadOnly };
             tenant.mounts.push(Mount { source, dest: dest.into(), access });
         }
@@ -185,7 +187,7 @@ impl Run {
         }
         tenant.workdir.extend(self.workdir);
         for (name, variable) in self.blob {
-            tenant.descriptors.push((content.unpack(&name, Some(ObjectKind::Blob))?, variable));
+            tenant.descriptors.push((content.unpack(&name, ObjectKind::Blob)?, variable));
         }
         for setting in INHERITED_VARIABLES.into_iter().chain(self.setenv.iter().map(String::as_str)) {
             tenant.variables.extend(match setting.split_once('=') {
