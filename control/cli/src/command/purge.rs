@@ -63,7 +63,7 @@ impl Purge {
         };
         if self.dry_run {
             let plan = post(true)?;
-            self.warn_of_unseen_names(node, &plan);
+            self.warn_of_limits(node, &plan);
             return node.output.result(&Success::of(&plan), || format_reply(&plan));
         }
         if !self.yes {
@@ -73,12 +73,12 @@ impl Purge {
                 ));
             }
             let plan = post(true)?;
-            self.warn_of_unseen_names(node, &plan);
+            self.warn_of_limits(node, &plan);
             confirm(&plan)?;
         }
         let mut reply = post(false)?;
         if self.yes {
-            self.warn_of_unseen_names(node, &reply);
+            self.warn_of_limits(node, &reply);
         }
         node.output.note("The purge has started. It continues if this command ends.");
         self.wait_for_nodes(node, &control, &mut reply.purge)?;
@@ -99,7 +99,14 @@ impl Purge {
         )
     }
 
-    fn warn_of_unseen_names(&self, node: &Node, reply: &PurgeReply) {
+    fn warn_of_limits(&self, node: &Node, reply: &PurgeReply) {
+        if !reply.unlisted.is_empty() {
+            node.output.warn(format!(
+                "no reachable node has the file list of {}, so cached files of that may remain: `velo prune` on each \
+                 node deletes them",
+                output::name_list(Vec::from_iter(reply.unlisted.iter().map(output::id)).iter().map(String::as_str))
+            ));
+        }
         let absent = reply.purge.nodes.iter().filter(|member| member.state == PurgeState::Unreachable);
         let names = output::name_list(absent.map(|member| member.name.as_str()));
         if !names.is_empty() && !self.wait_for_absent {
@@ -169,7 +176,7 @@ fn node_state(node: &PurgeNode, has_sizes: bool) -> String {
 }
 
 fn format_reply(reply: &PurgeReply) -> String {
-    let PurgeReply { ids, removed_name, spared_for, equal_versions, in_origin, origin, purge } = reply;
+    let PurgeReply { ids, removed_name, spared_for, equal_versions, in_origin, origin, purge, .. } = reply;
     let mut text = format!(
         "{}: {}\n",
         purge.what,

@@ -33,6 +33,9 @@ pub struct PurgeReply {
     pub equal_versions: Vec<String>,
     /// Whether the origin has some of the content, or cannot be checked. It is deleted there only on request.
     pub in_origin: bool,
+    /// The directories among `ids` whose table no reachable node has. Cached files of them may remain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unlisted: Vec<String>,
     /// The result of that request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<crate::OriginRemoval>,

@@ -374,6 +374,15 @@ impl Cluster {
             .is_empty()
     }
 
+    /// Like [`Self::lacks_permanent_member`], but a member that has stopped cleanly counts until it has finished leaving.
+    pub(crate) fn expects_absent_member(&self) -> bool {
+        let is_expected = |entry: &RosterEntry| {
+            let record = &entry.member.record;
+            !self.is_active(entry) && !record.is_ephemeral() && !record.has_finished_leaving()
+        };
+        !self.members_where(is_expected).is_empty()
+    }
+
     /// Returns the other members that may respond, including seeds without a record.
     pub fn reachable_members(&self) -> Vec<NodeId> {
         let mut nodes = self.members_where(|entry| self.is_active(entry));

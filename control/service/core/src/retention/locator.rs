@@ -36,6 +36,21 @@ pub(super) struct Parts {
     pub(super) packed: Vec<BlobId>,
 }
 
+impl Parts {
+    /// Returns `None` if the bytes are not the table with this id.
+    pub(super) fn parse(table: BlobId, bytes: Vec<u8>) -> Option<Self> {
+        Tree::parse(bytes).ok().filter(|tree| tree.id() == table).map(|tree| Self::of(&tree))
+    }
+
+    fn of(tree: &Tree<Vec<u8>>) -> Self {
+        let packed = tree.packed().map(|packed| packed.entry).filter(|entry| entry.size_bytes > 0);
+        Self {
+            files: tree.packs().chain(tree.blobs()).map(|part| part.blob).collect(),
+            packed: packed.map(|entry| entry.blob).collect(),
+        }
+    }
+}
+
 pub(super) fn as_blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
 }
@@ -99,11 +114,7 @@ impl Locator {
     /// Returns the files of a tree whose table is on this node.
     pub(super) async fn local_parts(&self, table: BlobId) -> Option<Parts> {
         let tree = Tree::parse(origin::read(&self.peers.velod, table, MAX_TABLE_BYTES).await.ok()?).ok()?;
-        let packed = tree.packed().map(|packed| packed.entry).filter(|entry| entry.size_bytes > 0);
-        Some(Parts {
-            files: tree.packs().chain(tree.blobs()).map(|part| part.blob).collect(),
-            packed: packed.map(|entry| entry.blob).collect(),
-        })
+        Some(Parts::of(&tree))
     }
 
     /// Returns the files of some content, as far as this node knows their sizes. A version that is stored as
@@ -164,8 +175,12 @@ impl Locator {
     }
 
     pub(super) async fn handle_parts(&self, table: BlobId) -> Result<RetentionResponse, Failure> {
-        let absent = || Failure::new(FailureCode::NotFound, "this node lacks the table");
-        let Parts { mut files, mut packed } = self.local_parts(table).await.ok_or_else(absent)?;
+        let Some(Parts { mut files, mut packed }) = self.local_parts(table).await else {
+            return Err(match self.peers.velod.has(table).await? {
+                true => Failure::unavailable("this node cannot read the table"),
+                false => Failure::new(FailureCode::NotFound, "this node lacks the table"),
+            });
+        };
         files.truncate(MAX_LISTED_FILES);
         packed.truncate(MAX_LISTED_FILES - files.len());
         Ok(RetentionResponse::Parts { files, packed })
@@ -188,11 +203,14 @@ impl Locator {
         None
     }
 
-    /// Returns whether each other member confirms that it lacks the table of a tree.
+    /// Returns whether each other member that may return confirms that it lacks the table of a tree.
     #[boxed]
     pub async fn all_lack_table(&self, table: BlobId) -> bool {
+        if self.cluster.expects_absent_member() {
+            return false;
+        }
         let request = PeerRequest::Retention(RetentionRequest::Parts(table));
-        let replies = self.cluster.request_each(self.cluster.other_members(), &request).await;
+        let replies = self.cluster.request_each(self.cluster.reachable_members(), &request).await;
         replies
             .iter()
             .all(|(_, reply)| reply.as_ref().is_err_and(|error| error.code() == FailureCode::NotFound))

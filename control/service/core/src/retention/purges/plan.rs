@@ -1,6 +1,6 @@
 //! Prepares an order from what all members know, and issues it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use futures_util::{StreamExt as _, stream};
 use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind};
@@ -15,6 +15,7 @@ use super::context::{CONCURRENT_QUERIES, Context, SEARCH_TIMEOUT};
 use super::search::{self, Deltas};
 use super::team::Team;
 use crate::names::ChangeError;
+use crate::retention::locator::Parts;
 use crate::table::TableError;
 
 /// Maximum number of small files that a purge lists. Their packs are listed anyway, so this concerns only the loose
@@ -59,6 +60,8 @@ pub struct PurgePlan {
     pub equal_versions: BTreeSet<String>,
     /// Whether the origin has some of the content, or cannot be checked.
     pub in_origin: bool,
+    /// The directories whose table was not found, so that nothing identifies their files.
+    pub unlisted: BTreeSet<ObjectId>,
     /// The members that have answered all queries.
     heard: BTreeSet<NodeId>,
     /// The other members that may be running.
@@ -257,10 +260,21 @@ async fn list_files(
     deltas: &Deltas,
     objects: BTreeSet<BlobId>,
 ) -> Result<(), Failure> {
+    let saved = search_origin(context, plan).await;
     let mut files = objects;
     let mut packed = BTreeSet::new();
     for id in plan.ids.iter().filter(|id| id.kind == ObjectKind::Tree) {
-        let parts = context.locator.parts(id.blob).await.unwrap_or_default();
+        let mut parts = context.locator.parts(id.blob).await;
+        // A store may evict a table before its files.
+        if parts.is_none()
+            && let Some(origin) = &context.transfers.origin
+            && let Some(&Some(size_bytes)) = saved.get(&id.blob)
+            && let Some(table) = origin.read_table(id.blob, size_bytes).await
+        {
+            parts = Parts::parse(id.blob, table);
+        }
+        plan.unlisted.extend(parts.is_none().then_some(*id));
+        let parts = parts.unwrap_or_default();
         files.extend(parts.files);
         packed.extend(parts.packed.into_iter().take(MAX_PACKED_FILES));
     }
@@ -275,23 +289,21 @@ async fn list_files(
     // Each member adds the files of the tables that it has.
     purge.files =
         files.into_iter().chain(packed.into_iter().take(MAX_PACKED_FILES)).take(MAX_LISTED_FILES).collect();
-    if let Some(origin) = &context.transfers.origin {
-        let mut blobs = Vec::from_iter(plan.ids.iter().map(|id| id.blob));
-        // A backup has an image as its delta.
-        for id in &plan.ids {
-            blobs.extend(
-                context
-                    .replication
-                    .links_to(id.blob)
-                    .iter()
-                    .filter(|link| link.target == id.blob)
-                    .map(|link| link.delta),
-            );
-        }
-        let absent = origin.presence(blobs.clone()).await.absent;
-        plan.in_origin = blobs.iter().any(|blob| !absent.contains(blob));
-    }
     Ok(())
+}
+
+/// Sets [`PurgePlan::in_origin`], and returns the roots that the origin has, with their sizes.
+async fn search_origin(context: &Context, plan: &mut PurgePlan) -> HashMap<BlobId, Option<u64>> {
+    let Some(origin) = &context.transfers.origin else { return HashMap::new() };
+    let mut blobs = Vec::from_iter(plan.ids.iter().map(|id| id.blob));
+    // A backup has an image as its delta.
+    for id in &plan.ids {
+        let links = context.replication.links_to(id.blob);
+        blobs.extend(links.iter().filter(|link| link.target == id.blob).map(|link| link.delta));
+    }
+    let presence = origin.presence(blobs.clone()).await;
+    plan.in_origin = blobs.iter().any(|blob| !presence.absent.contains(blob));
+    presence.present
 }
 
 /// Has the voters remove a name, and returns the position of the removal.

@@ -115,6 +115,15 @@ impl Origin {
         confirms
     }
 
+    /// Reads the table of a tree without storing it. The caller must check its hash.
+    pub(crate) async fn read_table(&self, table: BlobId, size_bytes: u64) -> Option<Vec<u8>> {
+        if size_bytes > MAX_TABLE_BYTES {
+            return None;
+        }
+        let (remote, _) = self.find(&table, false).await.ok()?;
+        remote.read_small(&VersionCheck::Hash, size_bytes, &0.into()).await.ok()
+    }
+
     /// Returns the blobs of a copy whose sizes are known, or `None` if they cannot be listed. `size_bytes` is the
     /// size of the root in the origin.
     async fn required_parts(&self, velod: &Velod, id: ObjectId, size_bytes: u64) -> Option<Vec<SizedBlob>> {
@@ -125,11 +134,7 @@ impl Origin {
         }
         let table = match super::read(velod, id.blob, MAX_TABLE_BYTES).await {
             Ok(table) => table,
-            Err(_) if size_bytes > MAX_TABLE_BYTES => return None,
-            Err(_) => {
-                let (remote, _) = self.find(&id.blob, false).await.ok()?;
-                remote.read_small(&VersionCheck::Hash, size_bytes, &0.into()).await.ok()?
-            }
+            Err(_) => self.read_table(id.blob, size_bytes).await?,
         };
         let root = root(table.len() as u64);
         let list = move || {
