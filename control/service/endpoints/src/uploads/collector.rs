@@ -37,6 +37,8 @@ const GRACE: Duration = Duration::from_secs(15);
 /// The pause between passes, as a multiple of the duration of marking.
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Time for which passes fail before each warning.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Tables that are fetched concurrently, and the pause after no member has delivered one.
 const CONCURRENT_TABLES: usize = 8;
 const MISSING_TABLE_BACKOFF: Duration = Duration::from_secs(30);
@@ -52,6 +54,8 @@ pub(super) struct Collector {
     retention: Arc<Retention>,
     /// Publications that need no check, either for good or until the given time.
     skipped: Mutex<HashMap<ObjectId, Option<Instant>>>,
+    /// Publications whose table was lost at the last check.
+    lost: Mutex<HashSet<ObjectId>>,
 }
 
 /// A snapshot of the references to content.
@@ -61,8 +65,6 @@ struct References {
     objects: HashSet<BlobId>,
     small: HashSet<BlobId>,
     roots: BTreeSet<ObjectId>,
-    /// The earlier versions that only a conflict makes roots. They may have been freed before it.
-    revived: BTreeSet<ObjectId>,
     /// The bases of all journals with changes, and of those in which this node has objects.
     bases: BTreeSet<ObjectId>,
     own_bases: BTreeSet<ObjectId>,
@@ -85,6 +87,7 @@ impl Collector {
             history,
             retention: Arc::clone(&core.retention),
             skipped: Mutex::default(),
+            lost: Mutex::default(),
         }
     }
 
@@ -92,11 +95,13 @@ impl Collector {
     pub(super) async fn collect_loop(&self) {
         let mut collected = None;
         let mut pause = INTERVAL;
+        let mut warn_at = Instant::now() + WARNING_INTERVAL;
         loop {
             tokio::time::sleep(pause).await;
             let fingerprint = Some(self.fingerprint());
             pause = INTERVAL;
             if fingerprint == collected {
+                warn_at = Instant::now() + WARNING_INTERVAL;
                 continue;
             }
             let pass = async {
@@ -109,8 +114,18 @@ impl Collector {
                 let unused = self.sweep(&needed, if may_release { GRACE } else { Duration::MAX }).await?;
                 self.leave_old_packs(&needed).await.map(|()| unused)
             };
-            let result =
-                pass.await.inspect_err(|error| tracing::debug!(%error, "cannot release old uploads yet"));
+            let result = pass.await;
+            match &result {
+                Err(error) if Instant::now() < warn_at => {
+                    tracing::debug!(%error, "cannot release old uploads yet")
+                }
+                result => {
+                    let _ = result
+                        .as_ref()
+                        .inspect_err(|error| tracing::warn!(%error, "cannot release old uploads"));
+                    warn_at = Instant::now() + WARNING_INTERVAL;
+                }
+            }
             collected = fingerprint.filter(|_| matches!(result, Ok(0)));
         }
     }
@@ -166,7 +181,7 @@ impl Collector {
             let Some(kept) = self.history.kept_by_conflict(&name) else { continue };
             found.roots.extend(kept.losers);
             let purged = self.purged(&name);
-            found.revived.extend(kept.versions.into_iter().filter(|id| !purged.contains(id)));
+            found.roots.extend(kept.versions.into_iter().filter(|id| !purged.contains(id)));
         }
         found.roots.extend(self.retained());
         for (name, journal) in self.bases.replica.storage.journals().iter() {
@@ -191,7 +206,6 @@ impl Collector {
                 }
             }
         }
-        found.revived.retain(|id| found.roots.insert(*id));
         found
     }
 
@@ -203,8 +217,7 @@ impl Collector {
         let references = self.references();
         self.pin_bases(&references).await?;
         self.restore(&references.roots).await?;
-        let References { objects: mut needed, small, roots, revived, published, own_published, .. } =
-            references;
+        let References { objects: mut needed, small, roots, published, own_published, .. } = references;
         let mut packed = HashSet::new();
         let mut containers = Vec::from_iter(roots.iter().map(|root| root.blob));
         let (pinned, unpinned): (Vec<ObjectId>, Vec<ObjectId>) = roots
@@ -231,11 +244,12 @@ impl Collector {
         self.skipped
             .lock()
             .retain(|root, until| roots.contains(root) && until.is_none_or(|until| Instant::now() < until));
+        self.lost.lock().retain(|root| roots.contains(root));
         // A node without objects in a name fetches its table only if that can save a pin.
         let mut candidates = if self.pins.is_subset(&needed) { own_published } else { published };
         candidates
             .retain(|root| unpinned.binary_search(root).is_ok() && !self.skipped.lock().contains_key(root));
-        let adopt = |root| self.adopt(root, revived.contains(&root));
+        let adopt = |root| self.adopt(root);
         let mut adoptions = stream::iter(candidates).map(adopt).buffer_unordered(CONCURRENT_TABLES);
         while let Some(blobs) = adoptions.next().await {
             needed.extend(blobs?);
@@ -271,10 +285,16 @@ impl Collector {
 
     /// Pins the table of another node's publication if it contains uploads of this node. The pin identifies
     /// the root after the journal has forgotten it. Returns the pins that the root needs.
-    async fn adopt(&self, root: ObjectId, may_be_freed: bool) -> Result<Vec<BlobId>, UploadError> {
+    async fn adopt(&self, root: ObjectId) -> Result<Vec<BlobId>, UploadError> {
+        // A loss is confirmed in each pass, because a publication of the same objects restores the table.
+        let was_lost = self.lost.lock().remove(&root);
+        if was_lost && self.confirm_loss(root).await {
+            return Ok(Vec::new());
+        }
         let Ok(table) = self.bases.content.load_table(root).await else {
-            let is_freed = may_be_freed && self.retention.locator.all_lack_table(root.blob).await;
-            self.skipped.lock().insert(root, (!is_freed).then(|| Instant::now() + MISSING_TABLE_BACKOFF));
+            if !self.confirm_loss(root).await {
+                self.skipped.lock().insert(root, Some(Instant::now() + MISSING_TABLE_BACKOFF));
+            }
             return Ok(Vec::new());
         };
         let pinned: Vec<BlobId> = parts(&table).filter(|blob| self.pins.contains(blob)).collect();
@@ -284,6 +304,20 @@ impl Collector {
             self.pins.lease(vec![root.blob]).await?;
         }
         Ok(pinned)
+    }
+
+    /// Returns whether all members and the origin confirm that they lack a table, and records that.
+    /// Such a version cannot be read, so it needs no pins.
+    async fn confirm_loss(&self, root: ObjectId) -> bool {
+        let mut is_lost = matches!(self.bases.velod.has(root.blob).await, Ok(false))
+            && self.retention.locator.all_lack_table(root.blob).await;
+        if is_lost && let Some(origin) = &self.reader.transfers.origin {
+            is_lost = matches!(origin.has(&root.blob).await, Ok(false));
+        }
+        if is_lost {
+            self.lost.lock().insert(root);
+        }
+        is_lost
     }
 
     /// Pins the stored files of the bases that this node has pinned or uploaded to. `velo prune` regards a
