@@ -45,6 +45,9 @@ pub trait Objects: Send + Sync {
 
     /// Returns `None` if a name has no objects, and otherwise the version to which they were added, if any.
     fn base_of(&self, name: &RefName) -> Option<Option<ObjectId>>;
+
+    /// Returns whether the version `current` still differs from the objects, although writes have ended.
+    fn is_overdue(&self, name: &RefName, current: ObjectId) -> bool;
 }
 
 /// The newest version of a name that has some content.
@@ -225,9 +228,13 @@ impl Payers {
                 versions.entry(id).or_default().entry(name.to_string()).or_insert(version);
                 uploaded.extend(self.replication.id_policies.requirement(id).map(|_| id));
             }
-            // The objects of a name count by themselves, and its current version follows them within seconds.
+            // The objects of a name count by themselves, so a deletion makes room at once. The current
+            // version counts too if it fails to follow them, because it keeps the deleted ones.
+            let current = values.first().and_then(|current| current.id);
+            let is_overdue = |id| objects.as_ref().is_some_and(|objects| objects.is_overdue(name, id));
+            uploaded.extend(current.filter(|id| is_overdue(*id)));
             let base = objects.as_ref().and_then(|objects| objects.base_of(name));
-            uploaded.extend(base.unwrap_or_else(|| values.first().and_then(|current| current.id)));
+            uploaded.extend(base.unwrap_or(current));
             uploaded.extend(base.map(|_| history.retained(name)).unwrap_or_default());
             if let Some(kept) = history.kept_by_conflict(name) {
                 uploaded.extend(kept.losers.into_iter().chain(kept.versions));

@@ -27,6 +27,8 @@ use super::view::{Root, View};
 
 /// Time for which writes do not wait again for a base that no node delivered.
 const MISSING_BASE_BACKOFF: Duration = Duration::from_secs(60);
+/// Time after the last write to a name in which its publication is expected.
+const PUBLICATION_TIME_MS: u64 = 10_000;
 
 /// Returns the values of a name, newest first.
 pub(super) fn history<'a>(refs: &'a Refs, name: &RefName) -> &'a [Value] {
@@ -55,6 +57,17 @@ impl Objects for Bases {
 
     fn base_of(&self, name: &RefName) -> Option<Option<ObjectId>> {
         self.replica.storage.journals().get(name).map(|journal| journal.base_id())
+    }
+
+    fn is_overdue(&self, name: &RefName, current: ObjectId) -> bool {
+        let now_ms = now_ms();
+        self.replica.storage.read(name, |journal| {
+            let mut writes = journal.objects_from("").chain(journal.tombstones());
+            // A writer's clock may be ahead.
+            !journal.equals_base(Some(current))
+                && journal.publishers(Some(current)).next().is_none()
+                && writes.all(|record| record.timestamp.time_ms().abs_diff(now_ms) > PUBLICATION_TIME_MS)
+        })
     }
 }
 
