@@ -164,9 +164,10 @@ async fn needs_of(
     if let Some(parts) = parts_of(context, table).await? {
         return Ok(parts);
     }
-    let known = context.core.retention.history.local(name);
+    let history = &context.core.retention.history;
+    let known = history.local(name);
     // A purge must not wait for a node that is down.
-    if !is_purge && known.first().is_some_and(|current| current.version > known.len() as u64) {
+    if !is_purge && history.may_lack_versions(name) {
         return Err(Failure::unavailable(format!(
             "nothing is deleted, because no reachable node knows the files of `{name}`: start the node that has it, or remove \
              the name if it is lost"

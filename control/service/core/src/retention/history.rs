@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use velo_object::{ObjectId, ObjectKind};
+use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_order::Order as _;
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
 use velo_peers::refs::{HISTORY, RefName, Refs, Value};
 use velo_peers::retention::{RetentionRequest, RetentionResponse, Rule};
+use velo_peers::versions::{published, target_prefix};
 use velo_runtime::boxed;
 use velo_socket::Claim;
 
@@ -38,6 +39,12 @@ const RELEASES_SINCE: (&str, &[u8]) = ("retention-settings", b"removals-since");
 
 fn key(name: &RefName, version: u64) -> Vec<u8> {
     format!("{name}@{version}").into_bytes()
+}
+
+/// Returns whether the result of [`History::local`] has all versions that were ever in the record. Only a
+/// full record drops versions. A shorter one has gaps in its numbers if a restore has left versions out.
+fn is_whole(local: &[Value]) -> bool {
+    local.len() < HISTORY || local.len() as u64 == local[0].version
 }
 
 /// The versions of names, and their rules.
@@ -129,6 +136,11 @@ impl History {
             values.extend(archived.range(..oldest).rev().map(|(_, value)| value.clone()));
         }
         values
+    }
+
+    /// Returns whether a name may have earlier versions that this node does not know.
+    pub fn may_lack_versions(&self, name: &RefName) -> bool {
+        !is_whole(&self.local(name))
     }
 
     /// Returns the content that the rule of a name keeps. It is empty if the name has no rule, or was removed.
@@ -275,8 +287,7 @@ impl History {
     pub async fn versions(&self, name: &RefName, wanted: Option<u64>) -> Result<Vec<Value>, VelodError> {
         self.update().await?;
         let local = self.local(name);
-        let is_whole = local.len() < HISTORY || local.len() as u64 == local[0].version;
-        if is_whole
+        if is_whole(&local)
             || wanted.is_some_and(|wanted| {
                 wanted > local[0].version || local.iter().any(|value| value.version == wanted)
             })
@@ -399,18 +410,35 @@ impl History {
         self.velod.metadata_put_all(TABLE, changes).await.into_iter().collect()
     }
 
-    /// Returns the ids of which this node has a part, a pinned chain, or the remains of a retired one.
+    /// Returns the blob of an id and the deltas that produce it. A cached image may have only its delta.
+    fn stored_forms(&self, id: ObjectId) -> Vec<BlobId> {
+        let prefix = target_prefix(id.blob);
+        let refs = self.refs.lock();
+        let links = published(&refs, &prefix).filter(|link| !link.is_companion());
+        Vec::from_iter(links.map(|link| link.delta).chain([id.blob]))
+    }
+
+    /// Returns the ids of which this node has a part, a delta, or a chain that is pinned or retired.
     async fn present(&self, ids: Vec<ObjectId>) -> Result<HashSet<ObjectId>, VelodError> {
         let mut present = HashSet::new();
-        for batch in ids.chunks(MAX_IDS) {
-            for (id, stat) in
-                batch.iter().zip(self.velod.stat(batch.iter().map(|id| id.blob).collect()).await?)
-            {
-                if stat.is_some()
-                    || id.kind == ObjectKind::Blob && self.velod.recorded_chain(id.blob).await?.is_some()
-                {
+        let mut forms = Vec::new();
+        for &id in &ids {
+            forms.extend(self.stored_forms(id).into_iter().map(|blob| (id, blob)));
+        }
+        for batch in forms.chunks(MAX_IDS) {
+            let stats = self.velod.stat(batch.iter().map(|(_, blob)| *blob).collect()).await?;
+            for ((id, _), stat) in batch.iter().zip(stats) {
+                if stat.is_some() {
                     present.insert(*id);
                 }
+            }
+        }
+        for &id in &ids {
+            if id.kind == ObjectKind::Blob
+                && !present.contains(&id)
+                && self.velod.recorded_chain(id.blob).await?.is_some()
+            {
+                present.insert(id);
             }
         }
         let absent = Vec::from_iter(ids.into_iter().filter(|id| !present.contains(id)));
