@@ -81,6 +81,8 @@ files! {
     velod_ready = "run/velod.json";
     /// `{pid, http, gossip}`, written when velo-control is ready.
     control_ready = "run/control.json";
+    /// The reason why the hand-over at the last stop has failed, for `velo down`.
+    failed_handover = "run/failed-handover";
     /// The bearer token of the HTTP interface (0640).
     http_token = "run/token";
 }

@@ -1,6 +1,7 @@
 //! A command refuses or warns at the moment when a limit can lose data, give a wrong result, or skip a guard.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
 use velo_tests::content::random_file;
@@ -46,6 +47,7 @@ fn a_single_node_warns_of_old_weights_last_copies_and_weak_guards() {
 
     node.ok(&["put", &notes, "--name", "models/b"]);
     assert_warns(node, &["rm", "models/b"], "the last reachable copy of models/b");
+    assert_warns(node, &["purge", "models/b", "--dry-run"], "no reachable node has the file list");
     assert!(node.ok(&["ref", "rm", "models/b"]).contains("stays where it is stored"));
     node.ok(&["ref", "keep", "models/", "--versions", "2"]);
     assert!(node.ok(&["ref", "rm", "models/a"]).contains("Its rule releases its versions"));
@@ -130,4 +132,32 @@ fn an_image_that_qemu_writes_is_stored_with_a_warning() {
     wait_until("the put warns", || put().contains("open for writing"));
     qemu.wait().expect("it ends with its input");
     assert_eq!(put(), "");
+}
+
+#[test]
+fn a_short_lived_node_that_cannot_hand_over_warns_when_it_stops() {
+    let mut cluster = Cluster::start(1);
+    let short_lived = Settings { extra: "[node]\nephemeral = true\n".to_owned(), ..Settings::default() };
+    cluster.join(&short_lived);
+    cluster.join(&short_lived);
+    cluster.wait_for_members();
+    let [first, second] = ["first", "second"].map(|name| folder(&cluster, name, "result"));
+    cluster.nodes[1].ok(&["put", &first]);
+    assert_eq!(warnings(&cluster.nodes[1], &["down"]), "");
+    cluster.nodes[0].kill();
+    cluster.nodes[2].ok(&["put", &second]);
+    assert_warns(&cluster.nodes[2], &["down"], "content may be left on this node only");
+    assert_eq!(warnings(&cluster.nodes[2], &["down"]), "");
+}
+
+#[test]
+fn a_put_warns_of_the_setuid_bits_that_it_drops() {
+    let cluster = Cluster::start(1);
+    let root = folder(&cluster, "root", "su");
+    let set_mode =
+        |path: &str, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("a path");
+    set_mode(&root, 0o2755);
+    assert_eq!(warnings(&cluster.nodes[0], &["put", &root]), "");
+    set_mode(&format!("{root}/su"), 0o4755);
+    assert_warns(&cluster.nodes[0], &["put", &root], "setuid or setgid bit of 1 file, such as su");
 }

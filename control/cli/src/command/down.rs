@@ -31,6 +31,8 @@ impl Down {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let interrupt = Interrupt::catch()?;
         let _lock = lock(node, &interrupt)?;
+        let failed_handover = node.paths().failed_handover();
+        let _ = fs::remove_file(&failed_handover);
         // velo-control is first, because it announces its departure through velod.
         let daemons = [find_daemon(node, Role::Control)?, find_daemon(node, Role::Data)?];
         let daemons: Vec<Pid> = daemons.into_iter().flatten().collect();
@@ -46,6 +48,11 @@ impl Down {
             }
             // The daemons of a supervisor that was killed stop by themselves.
             daemons.iter().try_for_each(|pid| wait_for_exit(node, *pid, &interrupt))?;
+        }
+        if let Ok(reason) = fs::read_to_string(failed_handover) {
+            node.output.warn(format!(
+                "content may be left on this node only ({reason}): before its host ends, start it and run `velo drain --move`"
+            ));
         }
         if let Some(error) = &node.config_error {
             node.output.warn(format!("correct the configuration before the next start: {error}"));

@@ -92,6 +92,7 @@ mod tests {
             size_bytes,
             mtime_ns: 0,
             readers: Readers::Everybody,
+            sets_id: false,
         };
         let files = |count, size_bytes| vec![entry(Kind::File { executable: false }, size_bytes); count];
         let all = [

@@ -67,7 +67,7 @@ pub struct Summary {
     pub readers: Readers,
     /// Whether it has Python bytecode that is invalid without the modification times, which were dropped.
     pub needs_mtimes: bool,
-    /// A warning for each pattern that matched nothing.
+    /// The warnings about patterns that matched nothing, and about dropped modes.
     pub warnings: Vec<String>,
 }
 
@@ -345,7 +345,7 @@ impl Directory<'_> {
 
         let mut builder = TreeBuilder::new();
         let mut summary = Summary::of(ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"") });
-        summary.warnings = self.root.unmatched.warnings();
+        summary.warnings = self.root.warnings(&entries);
         let root = self.root;
         let batches = batch::split_into_batches(&entries);
         let read = |_: &mut [u8], at: u64| match batches[at as usize] {

@@ -131,7 +131,7 @@ fn build_tree(
     let mut packs = PackBuilder::new();
     let mut ids = PackIds::default();
     let mut summary = Summary::of(ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"") });
-    summary.warnings = root.unmatched.warnings();
+    summary.warnings = root.warnings(entries);
     let read = |_: &mut [u8], index: u64| {
         let entry = &entries[index as usize];
         let bytes =

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use velo_api::{PathFilter, UnmatchedPatterns};
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
+use velo_context::output;
 use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_object::tree::{MAX_ENTRIES, check_path, path_text};
 use velo_object::{Readers, TreeError, path_order};
@@ -41,6 +42,8 @@ pub struct WalkEntry {
     pub mtime_ns: u64,
     /// The readers allowed by the entry's mode and those of its ancestors.
     pub readers: Readers,
+    /// Whether it is a program with the setuid or setgid bit, which a tree cannot record.
+    pub sets_id: bool,
 }
 
 /// A directory that is walked.
@@ -52,7 +55,7 @@ pub struct Root {
     follow: bool,
     filter: PathFilter,
     /// The patterns of the filter that the walk has not met.
-    pub unmatched: UnmatchedPatterns,
+    unmatched: UnmatchedPatterns,
 }
 
 /// A directory that is still to be read.
@@ -167,6 +170,20 @@ impl Root {
         Ok(entries)
     }
 
+    /// Returns the warnings about the result of [`Self::walk`].
+    pub fn warnings(&self, entries: &[WalkEntry]) -> Vec<String> {
+        let mut warnings = self.unmatched.warnings();
+        let programs = Vec::from_iter(entries.iter().filter(|entry| entry.sets_id));
+        warnings.extend(programs.first().map(|first| {
+            format!(
+                "the setuid or setgid bit of {}, such as {}, is not stored: put an archive if you need it",
+                output::count(programs.len() as u64, "file"),
+                path_text(&first.path)
+            )
+        }));
+        warnings
+    }
+
     /// The entries of one directory in their order, and the directories among them.
     fn list(
         &self,
@@ -213,7 +230,15 @@ impl Root {
             }
             let kind = self.kind(&child, &stat)?;
             let size_bytes = if is_directory { 0 } else { stat.st_size.max(0) as u64 };
-            entries.push(WalkEntry { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
+            let sets_id = kind == Kind::File { executable: true } && stat.st_mode & 0o6000 != 0;
+            entries.push(WalkEntry {
+                path: child,
+                kind,
+                size_bytes,
+                mtime_ns: mtime_ns(&stat),
+                readers,
+                sets_id,
+            });
         }
         // These paths differ only in their last component, so byte order equals tree order.
         entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));

@@ -273,6 +273,9 @@ impl Leaving {
             let result = tokio::time::timeout(RESCUE_TIME, Box::pin(self.steps.rescue())).await;
             if let Err(error) = result.unwrap_or_else(|_| Err(Failure::unavailable("the time is up"))) {
                 tracing::warn!(%error, "content may be left on this node: run `velo drain --move` before a stop");
+                let path = self.steps.core.cluster.paths.failed_handover();
+                // The log has the reason too.
+                let _ = velo_config::run_file::write(&path, error.to_string().as_bytes(), 0o640);
             }
         }
     }

@@ -117,6 +117,9 @@ impl Writer {
             view.first_from("").is_some() || replica.storage.read(name, |journal| journal.base_id().is_some())
         };
         if key.is_empty() && !is_deletion && has_other_content() {
+            if view.first_from("").is_some() {
+                tracing::warn!(%name, "an upload to the name itself replaces all its files: add a slash and a key to keep them");
+            }
             // A single file replaces the whole name. It is committed first, so that a crash deletes nothing.
             replica.commit(record(timestamp.successor(), body)).await?;
             let number = bases.current(name).map_or(0, |value| value.version + 1);
