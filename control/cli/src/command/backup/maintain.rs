@@ -102,8 +102,8 @@ pub fn format_removal(removal: &OriginRemoval, dry_run: bool) -> String {
     }
     if removal.recent_versions > 0 {
         text += &format!(
-            "`--older-than 0s` includes {} more.\n",
-            output::count(removal.recent_versions, "released version")
+            "`--older-than 0s` also deletes {} whose release is more recent.\n",
+            output::count(removal.recent_versions, "version")
         );
     }
     text
@@ -137,7 +137,9 @@ impl Forget {
             node.output.warn(format!("the backup of this cluster lacks versions of {only_there}"));
         }
         if !self.yes && !prompt::has_terminal() {
-            return Err(Failure::usage("a released backup cannot be restored: add --yes"));
+            return Err(Failure::usage(
+                "this releases the backup for good, so that nobody can restore it: add --yes to confirm",
+            ));
         }
         if !self.yes
             && !prompt::confirm(&format!(
@@ -149,7 +151,7 @@ impl Forget {
         let released = control.send_long(routes::ForgetBackupCluster::request(&cluster))?;
         node.output.result(&json!({ "ok": true, "released": released }), || {
             format!(
-                "Released {} of cluster {cluster:.12}. `velo backup prune` frees the space.",
+                "Released {} of cluster {cluster:.12}. After a day, `velo backup prune` frees the space.",
                 output::count(released.names, "name")
             )
         })

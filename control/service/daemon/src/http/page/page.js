@@ -201,7 +201,7 @@ function showTransfers(transfers, now) {
 
 const order = { down: 0, unknown: 1, alive: 2, left: 3 };
 
-const SOURCES = { "From other nodes": (sample) => sum(sample.received), "From the shared cache": (sample) => sample.cache, "From origins": (sample) => sample.origin };
+const SOURCES = { "From other nodes": (sample) => sum(sample.received), "From the shared cache": (sample) => sample.cache, "From servers and buckets": (sample) => sample.origin };
 
 function showSources() {
   const since = (samples.at(-1)?.at_ms ?? 0) - minutes * 60000;

@@ -3,7 +3,7 @@
 
 // The letters of a timeline, each with its colour and its legend. Limits in the same place share a colour.
 const MARKS = {
-  p: ["peers", "from peers"], o: ["origin", "from the origin"], "?": ["idle", "no data"],
+  p: ["peers", "from peers"], o: ["origin", "from a server or bucket"], "?": ["idle", "no data"],
   s: ["limit-server", "limit: the bucket's speed"], t: ["limit-server", "limit: the bucket throttles"],
   n: ["limit-network", "limit: network link"], x: ["limit-network", "limit: packet loss"],
   l: ["limit-setting", "limit: a configured rate"], q: ["limit-setting", "limit: CPU quota"],
