@@ -146,8 +146,12 @@ pub fn nothing_moved(model: &Model, before: &Disks) -> Vec<Verdict> {
 pub fn erasure(model: &Model, world: &impl World) -> Vec<Verdict> {
     let mut verdicts = Vec::new();
     // The cluster cannot tell a short-lived node that is cut off from one that has ended.
-    // It must erase when it is back.
-    let nodes = model.fleet.select(|node| node.is_up && (node.is_informed || !node.settings.is_short_lived));
+    // It must erase when it is back. Each side of a partition takes the other for down, and that view
+    // outlasts the partition briefly.
+    let is_reunited = world.now_ms() >= model.fleet.reunited_ms;
+    let nodes = model
+        .fleet
+        .select(|node| node.is_up && (node.is_informed && is_reunited || !node.settings.is_short_lived));
     for node in nodes.into_iter().filter(|_| !model.erased.is_empty()) {
         let found = disks::search(&world.data_dir(node), &model.erased_marks(node));
         for &item in model.erased.difference(&model.fleet.members[&node].restored) {

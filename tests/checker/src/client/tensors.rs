@@ -14,6 +14,8 @@ use crate::world::{Connection, World};
 /// Stores and publishes a delta for each large file that differs from that of the base.
 pub async fn put_deltas(api: Api<'_, impl World>, tree: &Content, base: &Content) -> Result<()> {
     let mut velod = api.world.connect(api.node).await?;
+    // The command lists the base, which stores its table.
+    api.raw("GET", &format!("blobs/{}", base.id), Vec::new()).await?;
     for (path, new) in tree.files.iter().filter(|(_, bytes)| !is_packed(bytes)) {
         let Some((_, old)) = base.files.iter().find(|(other, old)| other == path && old != new) else {
             continue;

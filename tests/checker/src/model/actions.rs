@@ -44,7 +44,7 @@ impl Model {
         self.has_purged |= matches!(call.action, Action::PurgeName { .. } | Action::PurgeVersion { .. });
         match call.action {
             Action::Put { item, name, copies, while_kept, to_origin, base } => {
-                self.bases.extend(base);
+                self.fetched.extend(base);
                 self.store(node, item, name.map_or(Owner::UnnamedPut(call.caller), Owner::Version), outcome);
                 // The copy in the origin may take the place of the node's own.
                 for claim in &mut self.claims {
@@ -304,12 +304,18 @@ impl Model {
 
     fn purge_version(&mut self, caller: Caller, name: Name, item: Item, outcome: Outcome) {
         let names = self.names.of(item);
-        if !names.iter().any(|name| self.names.current.certain(name) == Some(item)) {
+        let current = names.iter().copied().filter(|&other| self.names.current.certain(other) == Some(item));
+        let teams = BTreeSet::from_iter(current.map(team_of));
+        if teams.is_empty() {
             // The version leaves the backup even if other owners keep its content.
             self.backup.saved.remove(&(name, item));
             self.names.purged.insert((name, item));
             self.purge_item(caller, item, outcome != Outcome::Unknown && names.len() == 1);
             self.purging.extend((outcome == Outcome::Unknown).then_some(name));
+        } else if caller == Caller::Team(team_of(name)) && !teams.contains(&team_of(name)) {
+            // A refusal would reveal the other team's name, so the purge releases the lead's own pins.
+            let released = [Owner::Version(name), Owner::Alias(name), Owner::UnnamedPut(caller)];
+            self.claims.retain(|claim| claim.item != item || !released.contains(&claim.owner));
         }
     }
 

@@ -30,6 +30,8 @@ pub struct Fleet {
     /// A holder of the authority.
     pub authority: NodeIndex,
     pub is_partitioned: bool,
+    /// The time by which the nodes have noticed the end of the last partition.
+    pub reunited_ms: u64,
     pub is_origin_down: bool,
     /// The time at which a node last became unreachable.
     pub last_fault_ms: u64,

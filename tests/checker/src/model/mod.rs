@@ -85,8 +85,9 @@ pub struct Model {
     pub has_purged: bool,
     /// The content that may be in the cluster: all that was written, and not surely purged since.
     pub written: BTreeSet<Item>,
-    /// The bases of puts. A put fetches their files even if only the origin has them, as after the loss of a cluster.
-    pub bases: BTreeSet<Item>,
+    /// The content that may be cached without a write, because the origin has it from a lost cluster: the
+    /// bases of puts, and the versions that were read after a restore.
+    pub fetched: BTreeSet<Item>,
     /// The objects and parts that were acknowledged.
     pub uploaded: BTreeSet<Item>,
     /// The content that a purge may erase.
@@ -290,7 +291,7 @@ impl Model {
         let marks = |items: &BTreeSet<Item>| {
             BTreeSet::from_iter(items.iter().flat_map(|&item| &self.catalog[item].marks).copied())
         };
-        let others = &self.written | &(&self.bases - &self.erased);
+        let others = &self.written | &(&self.fetched - &self.erased);
         &marks(&self.erased) - &marks(&(&others | &self.fleet.members[&node].restored))
     }
 

@@ -179,18 +179,21 @@ fn check_report<W>(run: &Run<'_, W>, versions: &[Saved], report: &RestoredName) 
 }
 
 /// Reads the versions of which the origin has all objects, unless a purge or a small store prevents that.
-async fn read_versions<W: World>(run: &Run<'_, W>, node: NodeIndex, versions: &[Saved]) -> Result<()> {
-    let model = &run.model;
-    let api = run.api(node);
-    if model.has_purged || model.fleet.members[&node].settings.capacity_bytes != AMPLE_BYTES {
+async fn read_versions<W: World>(run: &mut Run<'_, W>, node: NodeIndex, versions: &[Saved]) -> Result<()> {
+    if run.model.has_purged || run.model.fleet.members[&node].settings.capacity_bytes != AMPLE_BYTES {
         return Ok(());
     }
-    for saved in
-        versions.iter().filter(|saved| saved.objects.keys().all(|blob| model.disks.origin.contains(blob)))
-    {
-        let read = match model.catalog.find(&saved.id) {
+    for saved in versions {
+        if !saved.objects.keys().all(|blob| run.model.disks.origin.contains(blob)) {
+            continue;
+        }
+        let item = run.model.catalog.find(&saved.id);
+        // The read leaves cache even if the restore has skipped the name.
+        run.model.fetched.extend(item);
+        let api = run.api(node);
+        let read = match item {
             Some(item) => {
-                client::perform(api, &model.catalog, Action::Get { item, keeps_copy: false }, "").await
+                client::perform(api, &run.model.catalog, Action::Get { item, keeps_copy: false }, "").await
             }
             // Velo itself has made the trees of uploads.
             None => api.fetch(std::slice::from_ref(&saved.id)).await,
@@ -224,8 +227,8 @@ pub(super) async fn restore_everything<W: World>(run: &mut Run<'_, W>) -> Result
     remove_and_prune(run, node, &names).await
 }
 
-async fn restore_each_name<W: World>(run: &Run<'_, W>, node: NodeIndex) -> Result<()> {
-    let lost = run.model.backup.lost.last().context("the backup is empty")?;
+async fn restore_each_name<W: World>(run: &mut Run<'_, W>, node: NodeIndex) -> Result<()> {
+    let lost = &run.model.backup.lost.last().cloned().context("the backup is empty")?;
     for name in lost.saved.chunk_by(|a, b| a.name == b.name).map(|versions| &versions[0].name) {
         let versions = history(lost, name);
         let Some(newest) = versions.first() else { continue };

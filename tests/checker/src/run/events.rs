@@ -152,6 +152,7 @@ impl<W: World> Run<'_, W> {
     pub(super) fn heal(&mut self) {
         if std::mem::take(&mut self.model.fleet.is_partitioned) {
             self.world.partition(&[]);
+            self.model.fleet.reunited_ms = self.world.now_ms() + DETECTION_MS;
             self.model.fleet.last_fault_ms = self.world.now_ms();
         }
     }
