@@ -343,6 +343,7 @@ impl Model {
             return self.doom(item, is_erased && caller == Caller::Local);
         }
         self.claims.retain(|claim| claim.item != item || is_foreign(claim.owner));
+        self.version_policies.retain(|&(kept, name, _)| kept != item || is_foreign(Owner::Version(name)));
         for requester in [caller, Caller::Local] {
             self.id_policies.write((item, requester), None, Outcome::Unknown);
         }
