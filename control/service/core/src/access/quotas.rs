@@ -11,17 +11,20 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use velo_object::{Failure, ObjectId, SizedBlob};
+use velo_object::{BlobId, Failure, ObjectId, ObjectKind, SizedBlob};
 use velo_peers::access::{
     AccessRequest, AccessResponse, FileKey, Pinned, PinnedRoot, Releasing, Scope, Token,
 };
-use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
 use velo_peers::refs::{RefName, is_internal};
 use velo_peers::repository::RepositoryName;
+use velo_peers::versions::Chain;
 use velo_runtime::boxed;
+use velo_socket::{ChainPin, Owner};
 
 use super::payers::Payers;
 use crate::peers::PeerError;
+use crate::velod::{Hold, Velod, VelodError};
 
 /// A survey is used for this multiple of its duration, within these bounds.
 const SURVEY_AGE_FACTOR: u32 = 20;
@@ -70,6 +73,25 @@ pub enum QuotaError {
     /// A running member has not reported its content.
     #[error("cannot determine the usage of the prefix: {0}; try again")]
     Unknown(#[from] Failure),
+}
+
+impl From<VelodError> for QuotaError {
+    fn from(error: VelodError) -> Self {
+        Self::Unknown(error.into())
+    }
+}
+
+/// Protects the stored files that contain these blobs from eviction.
+async fn hold_files(velod: &Velod, blobs: Vec<BlobId>) -> Result<Hold, VelodError> {
+    let hold = Hold::new(velod);
+    for batch in blobs.chunks(MAX_IDS) {
+        let stored = velod.locate(batch).await?;
+        let files = Vec::from_iter(stored.into_iter().flatten().map(|stored| stored.file));
+        if !files.is_empty() {
+            hold.add(files).await?;
+        }
+    }
+    Ok(hold)
 }
 
 fn megabytes(bytes: u64) -> String {
@@ -202,21 +224,48 @@ impl Quotas {
         self.charge(self.quotas_of(name), &charge).await.map(|()| charge)
     }
 
-    /// Releases the pin that a put on this node has made for its future name, if that pin exceeds a quota.
-    /// [`Self::admit`] would otherwise take its files for earlier usage. Returns whether it has released the pin.
+    /// Admits a version that a put on this node has pinned for its future name. A pin that exceeds a quota is
+    /// released meanwhile, because [`Self::admit`] would otherwise take its files for earlier usage.
     #[boxed]
-    pub async fn release_excess(&self, name: &RefName, id: ObjectId) -> Result<bool, QuotaError> {
-        let mut is_released = false;
-        for (prefix, quota_bytes) in self.quotas_of(name) {
-            let releasing = Releasing { ids: vec![id], names: vec![name.clone()], ..Releasing::default() };
-            if self.usage(&prefix).await?.used_bytes > quota_bytes
-                && self.payers.release_here(&releasing).await?
-            {
-                is_released = true;
-                self.usage(&prefix).await?;
-            }
+    pub async fn admit_pinned(
+        &self,
+        name: &RefName,
+        id: ObjectId,
+        mut files: Files,
+    ) -> Result<Charge, QuotaError> {
+        let quotas = self.quotas_of(name);
+        let mut is_exceeded = false;
+        for (prefix, quota_bytes) in &quotas {
+            is_exceeded |= self.usage(prefix).await?.used_bytes > *quota_bytes;
         }
-        Ok(is_released)
+        if !is_exceeded {
+            return self.admit(name, files).await;
+        }
+
+        // The store forgets the chain of a version with its last pin.
+        let velod = self.payers.cluster.peers().velod;
+        let chain = if id.kind == ObjectKind::Blob { velod.recorded_chain(id.blob).await? } else { None };
+        files.extend(self.payers.retention.locator.base_images(id, &|_| false).await?);
+        let mut blobs = Vec::from_iter(chain.iter().flat_map(Chain::blobs));
+        blobs.extend(files.iter().map(|file| file.blob));
+        let _hold = hold_files(&velod, blobs).await?;
+        let releasing = Releasing { ids: vec![id], names: vec![name.clone()], ..Releasing::default() };
+        if !self.payers.release_here(&releasing).await? {
+            return self.admit(name, files).await;
+        }
+        for (prefix, _) in &quotas {
+            self.usage(prefix).await?;
+        }
+        let charge = self.admit(name, files).await?;
+
+        // The version fits after all: its files count already, or a rule has made room meanwhile.
+        velod.add_owner(id, Owner::Version(name.to_string())).await?;
+        if let Some(chain) = chain
+            && velod.recorded_chain(id.blob).await?.is_none()
+        {
+            velod.pin_chain(&chain, ChainPin::Existing).await?;
+        }
+        Ok(charge)
     }
 
     /// Admits files that have no name yet. The first of their token's payers pays that has room for them.

@@ -148,6 +148,16 @@ impl Replication {
         Ok(())
     }
 
+    /// Lets a new pin protect the cached chain of an image that this node has only as deltas.
+    pub(crate) async fn pin_cached_chain(&self, id: ObjectId) -> Result<(), VelodError> {
+        if !self.is_complete(id).await?
+            && let Some(chain) = self.local_chain(id.blob, &self.links_to(id.blob), &HashSet::new()).await?
+        {
+            self.velod.pin_chain(&chain, ChainPin::Existing).await?;
+        }
+        Ok(())
+    }
+
     /// Finds a non-empty delta chain whose blobs are local. Missing blobs qualify too if they are pinned,
     /// because their disk may be only temporarily unavailable.
     pub(super) async fn local_chain(

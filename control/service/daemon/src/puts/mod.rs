@@ -175,19 +175,13 @@ impl Puts {
             return Ok(Charge::default());
         }
         let files = self.files_of(id).await?;
-        let mut is_released = false;
         if self.services.retention.history.local(name).iter().all(|value| value.id != Some(id)) {
             let roots = self.services.velod.owners_of(&[id]).await?;
             if roots.iter().flat_map(|root| root.owners()).any(|owner| owner.name() == Some(name.as_str())) {
-                is_released = quotas.release_excess(name, id).await?;
+                return Ok(quotas.admit_pinned(name, id, files).await?);
             }
         }
-        let charge = quotas.admit(name, files).await?;
-        // The version fits after all: its files count already, or a rule has made room meanwhile.
-        if is_released {
-            self.services.velod.add_owner(id, velo_socket::Owner::Version(name.to_string())).await?;
-        }
-        Ok(charge)
+        Ok(quotas.admit(name, files).await?)
     }
 
     /// Finds or starts a session. At the limit, the one that was idle for the longest time ends; its client can resume.

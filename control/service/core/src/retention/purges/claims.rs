@@ -99,6 +99,7 @@ async fn keep_copy(context: &Context, write: &Write) -> Result<bool, VelodError>
     });
     if is_released {
         context.velod.add_owner(write.id, Owner::Version(write.name.to_string())).await?;
+        context.replication.pin_cached_chain(write.id).await?;
     }
     Ok(true)
 }
