@@ -73,15 +73,17 @@ power() {
 
 checker() {
   local seed seeds=(
-    301399    # A leaving node has the last copy of a publication, whose objects are deleted later.
-    83758438  # A conflict keeps an upload that was deleted.
-    83758422  # A conflict makes a version a root again after it was freed.
-    83758203  # Purged content is put again, and ten versions follow before the next purge.
-    83758240  # The side of a partition that loses has marked the winner's versions as diverged.
-    107156862 # Only the origin has the table of a purged directory.
-    107156907 # A rule keeps a publication whose table is lost.
-    107157935 # A higher rule brings back an image that is cached as a delta.
-    107157957 # A name cannot be published, so its version keeps a replaced object.
+    301399     # A leaving node has the last copy of a publication, whose objects are deleted later.
+    83758438   # A conflict keeps an upload that was deleted.
+    83758422   # A conflict makes a version a root again after it was freed.
+    83758203   # Purged content is put again, and ten versions follow before the next purge.
+    83758240   # The side of a partition that loses has marked the winner's versions as diverged.
+    107156862  # Only the origin has the table of a purged directory.
+    107156907  # A rule keeps a publication whose table is lost.
+    107157935  # A higher rule brings back an image that is cached as a delta.
+    107157957  # A name cannot be published, so its version keeps a replaced object.
+    470241715  # An image that is stored as deltas is put while its team is above its quota.
+    1000893116 # A lost node keeps the collector of uploads from releasing anything.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   for seed in "${seeds[@]}"; do "$target/debug/velo-checker" simulated --seed "$seed" || return; done

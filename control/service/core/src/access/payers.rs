@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a version, a watch, a repository | its name |
 //! | a token's put | the prefix that was recorded when the put was admitted |
-//! | the uploads | the names that keep those files |
+//! | the uploads | the names that keep those files, or that had them while their release is stalled |
 //! | the policies | the names that have the content and that the requester may write, or else the requester's token |
 //! | a release before 0.17.0 | the names that have the content |
 //!
@@ -14,6 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 
+use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use velo_object::compat::Release;
@@ -39,6 +40,7 @@ use crate::velod::VelodError;
 const CONCURRENT_QUERIES: usize = 16;
 
 /// The objects of S3 clients, which a later layer has.
+#[async_trait]
 pub trait Objects: Send + Sync {
     /// Returns the present objects of the names with a prefix.
     fn below(&self, prefix: &Scope) -> Vec<SizedBlob>;
@@ -48,6 +50,12 @@ pub trait Objects: Send + Sync {
 
     /// Returns whether the version `current` still differs from the objects, although writes have ended.
     fn is_overdue(&self, name: &RefName, current: ObjectId) -> bool;
+
+    /// Returns whether this node keeps failing to release the pins of old uploads.
+    fn is_stalled(&self) -> bool;
+
+    /// Returns the deleted and replaced objects of the names with a prefix, unless some name has them now.
+    async fn replaced(&self, prefix: &Scope) -> Result<Vec<BlobId>, VelodError>;
 }
 
 /// The newest version of a name that has some content.
@@ -240,7 +248,34 @@ impl Payers {
                 uploaded.extend(kept.losers.into_iter().chain(kept.versions));
             }
         }
+        if objects.is_some_and(|objects| objects.is_stalled()) {
+            uploaded.extend(versions.keys().copied());
+        }
         (versions, uploaded.into_iter().map(|id| (id.blob, id)).collect())
+    }
+
+    /// Returns the former objects of a prefix that stay pinned because their release is stalled.
+    async fn stalled_objects(
+        &self,
+        prefix: &Scope,
+        pinned: &[OwnedRoot],
+    ) -> Result<HashMap<FileKey, u64>, VelodError> {
+        let mut files = HashMap::new();
+        let Some(objects) = self.objects().filter(|objects| objects.is_stalled()) else { return Ok(files) };
+        let velod = self.cluster.peers().velod;
+        let kept: HashSet<BlobId> =
+            pinned.iter().filter(|root| root.has(&Owner::Upload)).map(|root| root.id.blob).collect();
+        let replaced = objects.replaced(prefix).await?;
+        for batch in replaced.chunks(MAX_IDS) {
+            let stored = velod.locate(batch).await?;
+            let stats = velod.stat(batch.to_vec()).await?;
+            for ((&blob, stored), stat) in batch.iter().zip(stored).zip(stats) {
+                if kept.contains(&blob) || stored.is_some_and(|stored| kept.contains(&stored.file)) {
+                    files.insert(FileKey::from(blob), stat.and_then(|stat| stat.size_bytes).unwrap_or(0));
+                }
+            }
+        }
+        Ok(files)
     }
 
     /// `names` are those of the prefix that have the content.
@@ -270,7 +305,7 @@ impl Payers {
     pub(super) async fn paid_here(&self, prefix: &Scope) -> Result<(Pinned, Pinned), VelodError> {
         let (versions, uploaded) = self.versions_of(prefix);
         let pinned = self.cluster.peers().velod.owned_roots().await?;
-        let mut files = HashMap::new();
+        let mut files = self.stalled_objects(prefix, &pinned).await?;
         let mut roots = Vec::new();
         for root in &pinned {
             let is_paid = |owner: &Owner| match owner {

@@ -203,10 +203,10 @@ impl Locator {
         None
     }
 
-    /// Returns whether each other member that may return confirms that it lacks the table of a tree.
+    /// Returns whether each member that may return confirms that it lacks the table of a tree.
     #[boxed]
     pub async fn all_lack_table(&self, table: BlobId) -> bool {
-        if self.cluster.expects_absent_member() {
+        if self.cluster.expects_absent_member() || !matches!(self.peers.velod.has(table).await, Ok(false)) {
             return false;
         }
         let request = PeerRequest::Retention(RetentionRequest::Parts(table));

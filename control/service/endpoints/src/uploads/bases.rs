@@ -9,12 +9,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use velo_core::access::{Files, Objects};
 use velo_core::names::Names;
-use velo_core::velod::Velod;
+use velo_core::velod::{Velod, VelodError};
 use velo_http_server::ContentReader;
-use velo_object::{ObjectId, ObjectKind};
+use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::access::Scope;
 use velo_peers::refs::{Change, HISTORY, RefName, RefState, Refs, Value};
 use velo_peers::uploads::{Body, KeyState, Record, Timestamp, Version};
@@ -29,6 +30,8 @@ use super::view::{Root, View};
 const MISSING_BASE_BACKOFF: Duration = Duration::from_secs(60);
 /// Time after the last write to a name in which its publication is expected.
 const PUBLICATION_TIME_MS: u64 = 10_000;
+/// Time in which the collector is expected to complete a pass.
+const COLLECTION_TIME: Duration = Duration::from_secs(60);
 
 /// Returns the values of a name, newest first.
 pub(super) fn history<'a>(refs: &'a Refs, name: &RefName) -> &'a [Value] {
@@ -41,10 +44,13 @@ pub(super) struct Bases {
     pub(super) names: Arc<Names>,
     pub(super) velod: Velod,
     pub(super) content: ContentReader,
+    /// The start of the collector's first pass after the last one that could release pins.
+    pub(super) collecting_since: Mutex<Option<Instant>>,
     changing: KeyedLock,
     missing: Mutex<Vec<(ObjectId, Instant)>>,
 }
 
+#[async_trait]
 impl Objects for Bases {
     fn below(&self, prefix: &Scope) -> Files {
         let journals = self.replica.storage.journals();
@@ -69,12 +75,35 @@ impl Objects for Bases {
                 && writes.all(|record| record.timestamp.time_ms().abs_diff(now_ms) > PUBLICATION_TIME_MS)
         })
     }
+
+    fn is_stalled(&self) -> bool {
+        self.collecting_since.lock().is_some_and(|since| since.elapsed() > COLLECTION_TIME)
+    }
+
+    async fn replaced(&self, prefix: &Scope) -> Result<Vec<BlobId>, VelodError> {
+        let storage = &self.replica.storage;
+        let mut blobs = storage.replaced.of_names(|name| prefix.covers(name)).await?;
+        for (_, journal) in storage.journals().iter() {
+            for (_, content, _) in journal.objects_from("").filter_map(|record| record.object()) {
+                blobs.remove(&content.blob);
+            }
+        }
+        Ok(Vec::from_iter(blobs))
+    }
 }
 
 impl Bases {
     pub(super) fn new(replica: Arc<Replica>, names: Arc<Names>, content: ContentReader) -> Self {
         let velod = replica.cluster.peers().velod;
-        Self { replica, names, velod, content, changing: KeyedLock::default(), missing: Mutex::default() }
+        Self {
+            replica,
+            names,
+            velod,
+            content,
+            collecting_since: Mutex::default(),
+            changing: KeyedLock::default(),
+            missing: Mutex::default(),
+        }
     }
 
     pub(super) fn current(&self, name: &RefName) -> Option<Value> {

@@ -104,9 +104,10 @@ impl Collector {
                 warn_at = Instant::now() + WARNING_INTERVAL;
                 continue;
             }
+            self.bases.collecting_since.lock().get_or_insert_with(Instant::now);
+            let is_due = self.pins.has_expired(GRACE);
+            let may_release = is_due && self.retention.collector.rules.confirm().await.is_ok();
             let pass = async {
-                let may_release =
-                    self.pins.has_expired(GRACE) && self.retention.collector.rules.confirm().await.is_ok();
                 let started = Instant::now();
                 let needed = self.mark().await?;
                 pause = (started.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, MAX_PAUSE);
@@ -125,6 +126,9 @@ impl Collector {
                         .inspect_err(|error| tracing::warn!(%error, "cannot release old uploads"));
                     warn_at = Instant::now() + WARNING_INTERVAL;
                 }
+            }
+            if matches!(result, Ok(unused) if unused == 0 || may_release || !is_due) {
+                *self.bases.collecting_since.lock() = None;
             }
             collected = fingerprint.filter(|_| matches!(result, Ok(0)));
         }
@@ -309,8 +313,7 @@ impl Collector {
     /// Returns whether all members and the origin confirm that they lack a table, and records that.
     /// Such a version cannot be read, so it needs no pins.
     async fn confirm_loss(&self, root: ObjectId) -> bool {
-        let mut is_lost = matches!(self.bases.velod.has(root.blob).await, Ok(false))
-            && self.retention.locator.all_lack_table(root.blob).await;
+        let mut is_lost = self.retention.locator.all_lack_table(root.blob).await;
         if is_lost && let Some(origin) = &self.reader.transfers.origin {
             is_lost = matches!(origin.has(&root.blob).await, Ok(false));
         }

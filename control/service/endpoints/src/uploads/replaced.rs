@@ -1,4 +1,5 @@
 //! Remembers the names of replaced objects for as long as this node has their content, so that a purge finds them.
+//! Those names also pay for the objects whose release is stalled.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,10 +40,18 @@ impl Replaced {
     }
 
     pub(super) async fn of(&self, name: &RefName) -> Result<BTreeSet<BlobId>, VelodError> {
+        self.of_names(|other| other == name.as_str()).await
+    }
+
+    pub(super) async fn of_names(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<BTreeSet<BlobId>, VelodError> {
         let mut keys = self.pending.lock().clone();
         keys.extend(self.stored().await?);
         let entries = keys.iter().map(|key| split(key));
-        Ok(entries.filter(|(_, other)| *other == name.as_str().as_bytes()).map(|(blob, _)| blob).collect())
+        let selected = entries.filter(|(_, name)| std::str::from_utf8(name).is_ok_and(&is_selected));
+        Ok(selected.map(|(blob, _)| blob).collect())
     }
 
     async fn stored(&self) -> Result<Vec<Vec<u8>>, VelodError> {
