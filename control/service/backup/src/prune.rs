@@ -166,11 +166,14 @@ async fn needs_of(
     }
     let history = &context.core.retention.history;
     let known = history.local(name);
-    // A purge must not wait for a node that is down.
-    if !is_purge && history.may_lack_versions(name) {
+    // A purge must not wait for a node that is down, and nothing waits for a table that is lost.
+    if !is_purge
+        && history.may_lack_versions(name)
+        && !context.core.retention.locator.all_lack_table(table).await
+    {
         return Err(Failure::unavailable(format!(
-            "nothing is deleted, because no reachable node knows the files of `{name}`: start the node that has it, or remove \
-             the name if it is lost"
+            "nothing is deleted, because no reachable node knows the files of `{name}`: start the node that has it, or revoke \
+             that node if it is lost"
         )));
     }
     let mut needs = Vec::new();
