@@ -72,7 +72,7 @@ power() {
 }
 
 checker() {
-  local seed seeds=(
+  local seeds=(
     301399     # A leaving node has the last copy of a publication, whose objects are deleted later.
     83758438   # A conflict keeps an upload that was deleted.
     83758422   # A conflict makes a version a root again after it was freed.
@@ -84,9 +84,10 @@ checker() {
     107157957  # A name cannot be published, so its version keeps a replaced object.
     470241715  # An image that is stored as deltas is put while its team is above its quota.
     1000893116 # A lost node keeps the collector of uploads from releasing anything.
+    657708546  # The backup has diverged versions of a purged name.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
-  for seed in "${seeds[@]}"; do "$target/debug/velo-checker" simulated --seed "$seed" || return; done
+  printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed
 }
 
 openapi() { tests/openapi/run "$target/debug/velo"; }

@@ -218,11 +218,20 @@ impl BackupService for Backups {
         entries.iter().map(|entry| (entry.name.clone(), entry.value())).collect()
     }
 
+    async fn content_of(&self, name: &RefName) -> Vec<ObjectId> {
+        look_up(&self.0, name).await.iter().map(|entry| entry.id).collect()
+    }
+
     async fn saved_versions(&self, name: &RefName, with_released: bool) -> Vec<Value> {
-        let Ok(context) = self.0.context() else { return Vec::new() };
-        let entries = tokio::time::timeout(LOOKUP_TIMEOUT, context.own_entries(name)).await;
-        let entries = entries.ok().and_then(Result::ok).unwrap_or_default();
+        let entries = look_up(&self.0, name).await;
         let released = entries.iter().filter(|entry| with_released && entry.was_in_history());
         entry::saved(&entries).into_iter().chain(released).map(|entry| entry.value()).collect()
     }
+}
+
+/// Returns this cluster's entries of a name, or none if the origin does not respond soon.
+async fn look_up(tasks: &Tasks, name: &RefName) -> Vec<entry::Entry> {
+    let Ok(context) = tasks.context() else { return Vec::new() };
+    let entries = tokio::time::timeout(LOOKUP_TIMEOUT, context.own_entries(name)).await;
+    entries.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -24,6 +24,10 @@ pub trait BackupService: Send + Sync {
 
     /// Like [`Self::saved_versions`], for the versions of all names that have this content, including released ones.
     async fn versions_with(&self, id: ObjectId) -> Vec<(RefName, Value)>;
+
+    /// Returns all content that the backup lists under a name, including released, unfinished and diverged
+    /// versions. It is empty if the origin does not respond soon.
+    async fn content_of(&self, name: &RefName) -> Vec<ObjectId>;
 }
 
 /// The core's view of the backup.

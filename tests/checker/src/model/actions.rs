@@ -269,6 +269,10 @@ impl Model {
         let mut possible = BTreeSet::from_iter(self.names.history(name).map(|version| version.item));
         let acknowledged = self.names.history(name).filter(|version| version.outcome != Outcome::Unknown);
         let mut certain = BTreeSet::from_iter(acknowledged.map(|version| version.item));
+        // The backup also lists versions that the cluster has lost. Their content may have been put again.
+        let saved = self.own_saved().filter(|saved| saved.name == name);
+        let listed = saved.filter_map(|saved| self.catalog.find(&saved.id));
+        possible.extend(listed.filter(|item| self.written.contains(item)));
         if name == UPLOAD_NAME {
             possible.extend(self.written.iter().filter(|&&item| self.catalog[item].shape == Shape::Object));
             certain.clone_from(&self.uploaded);

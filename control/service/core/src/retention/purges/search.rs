@@ -61,9 +61,9 @@ pub(super) async fn remains(
     let _ = context.history.update().await;
     let versions = versions(&context.history, name, |_| true);
     remains.ids.extend(versions.iter().map(|used| used.id));
-    // A restore brings back more versions than the record of a name holds, and their readers leave cache.
+    // The backup has versions that the record of a name has dropped or lost, and their readers leave cache.
     if let Some(backup) = context.history.backup.service().filter(|_| before.is_none()) {
-        remains.ids.extend(backup.saved_versions(name, true).await.into_iter().filter_map(|value| value.id));
+        remains.ids.extend(backup.content_of(name).await);
     }
     for later in versions.iter().filter(|used| before.is_some_and(|order| !order.covers(used))) {
         remains.ids.remove(&later.id);
