@@ -154,12 +154,13 @@ impl Model {
             !self.doomed.contains(&item) && (is_untouched || self.names.keeps(name, item, now_ms))
         });
         self.version_policies.retain(|&(item, name, _)| {
-            !self.doomed.contains(&item) && self.names.is_safe_from_rules(name, item, now_ms)
+            !self.doomed.contains(&item) && self.names.is_safe_on(None, name, item, self.period, now_ms)
         });
         let mut claims = std::mem::take(&mut self.claims);
         claims.retain_mut(|claim| match (claim.owner, &mut claim.place) {
-            (Owner::Version(name) | Owner::Alias(name), _) => {
-                self.names.is_safe_from_rules(name, claim.item, now_ms)
+            (Owner::Version(name) | Owner::Alias(name), place) => {
+                let holder = if let Place::Node(node) = *place { Some(node) } else { None };
+                self.names.is_safe_on(holder, name, claim.item, self.period, now_ms)
             }
             (owner, Place::Copies(copies)) => {
                 *copies = self.required_copies(claim.item, owner, now_ms).min(*copies);

@@ -87,11 +87,39 @@ impl Names {
     }
 
     /// Returns whether no rule can release this version, however the uncertain writes turn out.
-    pub fn is_safe_from_rules(&self, name: Name, item: Item, now_ms: u64) -> bool {
+    fn is_safe_from_rules(&self, name: Name, item: Item, now_ms: u64) -> bool {
+        self.is_safe_by(name, item, now_ms, |_| true).unwrap_or(false)
+    }
+
+    /// Returns the same for the copy of `holder`, or for any copy. A write without a quorum renews an earlier
+    /// version only on its own node until the cluster settles, because the others may not know it.
+    pub fn is_safe_on(
+        &self,
+        holder: Option<NodeIndex>,
+        name: Name,
+        item: Item,
+        period: usize,
+        now_ms: u64,
+    ) -> bool {
+        let is_known = |version: &Version| {
+            version.outcome == Outcome::Ordered || version.period < period || Some(version.writer) == holder
+        };
+        self.is_safe_from_rules(name, item, now_ms)
+            && self.is_safe_by(name, item, now_ms, is_known).unwrap_or(true)
+    }
+
+    /// Judges a version by its last acknowledged write that `is_known` accepts, if it has one.
+    fn is_safe_by(
+        &self,
+        name: Name,
+        item: Item,
+        now_ms: u64,
+        is_known: impl Fn(&Version) -> bool,
+    ) -> Option<bool> {
         let history = Vec::from_iter(self.history(name));
-        let is_acknowledged =
-            |version: &&Version| version.item == item && version.outcome != Outcome::Unknown;
-        let Some(position) = history.iter().rposition(is_acknowledged) else { return false };
+        let position = history.iter().rposition(|&version| {
+            version.item == item && version.outcome != Outcome::Unknown && is_known(version)
+        })?;
         let version = history[position];
         let may_be_newer = |other: &&&Version| {
             // A node that was restored from a snapshot can be unaware of any earlier write.
@@ -102,12 +130,13 @@ impl Names {
         let rank = BTreeSet::from_iter(newer.map(|other| other.item)).len();
         // Under a rule, the versions of a removed name give way to writes.
         let exists = !self.current.possible(name).contains(&None);
-        self.current.certain(name) == Some(item)
+        let is_safe = self.current.certain(name) == Some(item)
             || self.possible_rules(name).into_iter().flatten().all(|rule| {
                 exists
                     && (rank <= rule.versions.max(1)
                         || now_ms + AGE_MARGIN_MS < version.written_ms.start + rule.age_ms)
-            })
+            });
+        Some(is_safe)
     }
 
     /// Returns whether this is surely the current version, or a version of the history that a rule keeps.
