@@ -15,6 +15,7 @@ use velo_authority::identity::Identity;
 use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_order::Order as _;
 use velo_peers::membership::{
     Absences, CheckedMember, Departure, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry, Tenure,
@@ -374,13 +375,15 @@ impl Cluster {
             .is_empty()
     }
 
-    /// Like [`Self::lacks_permanent_member`], but a member that has stopped cleanly counts until it has finished leaving.
-    pub(crate) fn expects_absent_member(&self) -> bool {
-        let is_expected = |entry: &RosterEntry| {
+    /// Returns whether each member that may have content is active, and runs at least this release. Only a member that has
+    /// handed everything over is left out.
+    pub(crate) fn can_ask_all_holders(&self, release: Release) -> bool {
+        let is_missed = |entry: &RosterEntry| {
             let record = &entry.member.record;
-            !self.is_active(entry) && !record.is_ephemeral() && !record.has_finished_leaving()
+            let has_handed_over = record.has_finished_leaving() || record.is_ephemeral() && record.left;
+            if self.is_active(entry) { !record.runs_at_least(release) } else { !has_handed_over }
         };
-        !self.members_where(is_expected).is_empty()
+        self.members_where(is_missed).is_empty()
     }
 
     /// Returns the other members that may respond, including seeds without a record.

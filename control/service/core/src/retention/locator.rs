@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use velo_object::compat::Release;
 use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, SizedBlob, Tree};
 use velo_order::Order as _;
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
@@ -174,11 +175,19 @@ impl Locator {
         Ok(false)
     }
 
+    /// Returns whether the store lacks a blob, and has no failed disk with which the blob could return.
+    async fn surely_lacks(&self, blob: BlobId) -> Result<bool, VelodError> {
+        let velod = &self.peers.velod;
+        let is_failed_disk =
+            |(name, value): &(String, u64)| name.starts_with("store_dir_failed{") && *value > 0;
+        Ok(!velod.has(blob).await? && !velod.status().await?.gauges.iter().any(is_failed_disk))
+    }
+
     pub(super) async fn handle_parts(&self, table: BlobId) -> Result<RetentionResponse, Failure> {
         let Some(Parts { mut files, mut packed }) = self.local_parts(table).await else {
-            return Err(match self.peers.velod.has(table).await? {
-                true => Failure::unavailable("this node cannot read the table"),
-                false => Failure::new(FailureCode::NotFound, "this node lacks the table"),
+            return Err(match self.surely_lacks(table).await? {
+                true => Failure::new(FailureCode::NotFound, "this node lacks the table"),
+                false => Failure::unavailable("this node cannot read the table"),
             });
         };
         files.truncate(MAX_LISTED_FILES);
@@ -206,7 +215,10 @@ impl Locator {
     /// Returns whether each member that may return confirms that it lacks the table of a tree.
     #[boxed]
     pub async fn all_lack_table(&self, table: BlobId) -> bool {
-        if self.cluster.expects_absent_member() || !matches!(self.peers.velod.has(table).await, Ok(false)) {
+        // Release 0.17.0 gives the same response after a failed read.
+        if !self.cluster.can_ask_all_holders(Release::SHARED_RULES)
+            || !matches!(self.surely_lacks(table).await, Ok(true))
+        {
             return false;
         }
         let request = PeerRequest::Retention(RetentionRequest::Parts(table));

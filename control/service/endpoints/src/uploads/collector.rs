@@ -117,13 +117,12 @@ impl Collector {
             };
             let result = pass.await;
             match &result {
+                Ok(_) => warn_at = Instant::now() + WARNING_INTERVAL,
                 Err(error) if Instant::now() < warn_at => {
                     tracing::debug!(%error, "cannot release old uploads yet")
                 }
-                result => {
-                    let _ = result
-                        .as_ref()
-                        .inspect_err(|error| tracing::warn!(%error, "cannot release old uploads"));
+                Err(error) => {
+                    tracing::warn!(%error, "cannot release old uploads");
                     warn_at = Instant::now() + WARNING_INTERVAL;
                 }
             }
@@ -253,8 +252,8 @@ impl Collector {
         let mut candidates = if self.pins.is_subset(&needed) { own_published } else { published };
         candidates
             .retain(|root| unpinned.binary_search(root).is_ok() && !self.skipped.lock().contains_key(root));
-        let adopt = |root| self.adopt(root);
-        let mut adoptions = stream::iter(candidates).map(adopt).buffer_unordered(CONCURRENT_TABLES);
+        let mut adoptions =
+            stream::iter(candidates).map(|root| self.adopt(root)).buffer_unordered(CONCURRENT_TABLES);
         while let Some(blobs) = adoptions.next().await {
             needed.extend(blobs?);
         }
