@@ -3,7 +3,6 @@
 //! | file | content |
 //! |---|---|
 //! | `service.rs` | the roster and this node's record |
-//! | `requests.rs` | requests to many members at once |
 //! | `events.rs` | gossip events |
 //! | `refresh.rs` | changes of this node's record and addresses, and the absences of others |
 //! | `updates.rs` | records, revocations and keys from other members |
@@ -33,7 +32,6 @@ pub mod gossip;
 mod holders;
 mod interfaces;
 mod refresh;
-mod requests;
 pub mod service;
 pub mod stamp;
 pub mod survey;

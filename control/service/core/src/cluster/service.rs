@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use futures_util::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use velo_authority::identity::Identity;
@@ -20,6 +21,7 @@ use velo_order::Order as _;
 use velo_peers::membership::{
     Absences, CheckedMember, Departure, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry, Tenure,
 };
+use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_peers::refs::Refs;
 use velo_peers::signed::Signed;
 use velo_runtime::{boxed, now_ms};
@@ -32,7 +34,7 @@ use super::stamp;
 use crate::cluster::gossip::Gossip;
 use crate::metadata::{self, CLUSTER, MEMBERS, MacKey, StoredState};
 use crate::metrics::Metrics;
-use crate::peers::Peers;
+use crate::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
 use crate::velod::{self, Velod, VelodError};
 
 /// Key in [`CLUSTER`]: the signed gossip key.
@@ -44,6 +46,8 @@ pub(super) const DEPARTED: &[u8] = b"departed";
 
 /// Time after the start for which members of unknown liveness count as live.
 pub const LIVENESS_GRACE: Duration = Duration::from_secs(60);
+/// Maximum number of concurrent requests in a broadcast.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// A callback that adds the signers of a service's stored records.
 type SignerSource = Box<dyn Fn(&mut HashSet<NodeId>) + Send + Sync>;
@@ -355,7 +359,7 @@ impl Cluster {
         self.is_leaving.load(Ordering::SeqCst)
     }
 
-    pub(super) fn members_where(&self, condition: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
+    fn members_where(&self, condition: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
         let roster = self.roster();
         let others = roster.iter().filter(|entry| entry.member.node() != self.node && condition(entry));
         others.map(|entry| entry.member.node()).collect()
@@ -553,6 +557,36 @@ impl Cluster {
         }
     }
 
+    /// Returns the timeout of a query that is not repeated. Silence then counts as absent content, so a member
+    /// that gossip regards as alive gets time to recover from a pause.
+    pub fn query_timeout(&self, node: &NodeId) -> Duration {
+        let is_active = self.roster().get(node).is_some_and(|entry| self.is_active(entry));
+        if is_active { CALL_TIMEOUT } else { QUERY_TIMEOUT }
+    }
+
+    /// Returns the members that count as active only because gossip has not reported on them yet, and do not respond.
+    #[boxed]
+    pub async fn silent_members(&self) -> HashSet<NodeId> {
+        let unknown =
+            self.members_where(|entry| entry.liveness == Liveness::Unknown && self.tenure(entry).is_up());
+        let replies = self.request_each(unknown, &PeerRequest::Down).await;
+        let silent =
+            replies.into_iter().filter(|(_, reply)| reply.as_ref().is_err_and(|error| !error.is_busy()));
+        silent.map(|(node, _)| node).collect()
+    }
+
+    /// Sends one request to each of these members. The replies are in the order of their arrival.
+    pub(crate) async fn request_each(
+        &self,
+        members: Vec<NodeId>,
+        request: &PeerRequest,
+    ) -> Vec<(NodeId, Result<PeerResponse, PeerError>)> {
+        let requests = members.into_iter().map(|node| async move {
+            (node, self.peers.request(node, request, self.query_timeout(&node)).await)
+        });
+        stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await
+    }
+
     /// Returns the next `max` member records at most. Successive calls cycle through the roster, because a
     /// peer does not report which records it lacks.
     pub(crate) fn next_member_records(&self, max: usize) -> Vec<Signed> {
@@ -565,5 +599,27 @@ impl Cluster {
     /// Returns all other members that have not left, regardless of liveness.
     pub(crate) fn other_members(&self) -> Vec<NodeId> {
         self.members_where(|entry| !entry.has_left())
+    }
+
+    /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.
+    #[boxed]
+    pub async fn broadcast(&self, records: Vec<SignedRecord>) -> (Vec<NodeId>, Vec<NodeId>) {
+        let request = PeerRequest::Push(records);
+        let confirmed = self.reachable_members().into_iter().map(|node| {
+            let request = &request;
+            async move {
+                let reply = self.peers.request(node, request, CALL_TIMEOUT).await;
+                if let Ok(PeerResponse::Refused(records)) = &reply {
+                    tracing::warn!(node = %node.short(), ?records, "a member rejected an update from this node");
+                }
+                (node, matches!(reply, Ok(PeerResponse::Done)))
+            }
+        });
+        let confirmed: Vec<_> =
+            stream::iter(confirmed).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
+        let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
+            confirmed.into_iter().partition(|(_, confirmed)| *confirmed);
+        let nodes = |list: Vec<(NodeId, bool)>| list.into_iter().map(|(node, _)| node).collect();
+        (nodes(confirmed), nodes(unconfirmed))
     }
 }
