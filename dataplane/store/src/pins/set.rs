@@ -5,7 +5,6 @@ use std::collections::{HashMap, HashSet};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use crate::catalog::index::IndexEntry;
-use crate::pins::chains::blob_root;
 use crate::volumes::volume::MEMORY;
 
 /// The pinned roots and the files that they protect.
@@ -80,7 +79,8 @@ impl PinSet {
             self.root_files.get(root).is_some_and(|files| matches!(files[..], [file] if file != root.blob))
         };
         let on_disk = added.iter().filter(|indexed| indexed.record.volume != MEMORY);
-        on_disk.map(|indexed| blob_root(indexed.id)).filter(is_in_pack).collect()
+        let roots = on_disk.map(|indexed| ObjectId { kind: ObjectKind::Blob, blob: indexed.id });
+        roots.filter(is_in_pack).collect()
     }
 
     /// Sets the file list of a root.
