@@ -23,7 +23,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces and mounts, and need a /tmp that is not an overlay.
       options: --privileged --init --volume /tmp
     steps:
@@ -35,6 +35,9 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - name: Install the tools
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -58,7 +61,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The packages must depend on the libraries of Debian 12, the base of Velo's image.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /var/lib/containers --volume /var/tmp
     steps:
       - uses: actions/checkout@v4

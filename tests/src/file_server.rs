@@ -126,7 +126,7 @@ impl Client {
 
     fn read_range(&self, inode: INodeNo, offset: u64, size: u32) -> io::Result<Vec<u8>> {
         let file = File::open(self.path(inode))?;
-        if self.faults.failing_reads.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok() {
+        if self.faults.failing_reads.try_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok() {
             return Err(rustix::io::Errno::IO.into());
         }
         let mut bytes = vec![0; size as usize];

@@ -19,7 +19,7 @@ use crate::timing::median;
 const NEIGHBOURS: u32 = 32;
 /// The time between two announcements of a neighbour at this rate.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(20);
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 pub(super) fn measure(report: &mut Report, bytes: u64, rounds: usize) -> anyhow::Result<()> {
     let name = format!("{NEIGHBOURS} neighbours, {} GB at 100 Gbit/s", bytes / 1_000_000_000);

@@ -82,7 +82,7 @@ impl Region {
         let pool = Pool::with(memory(extent.pieces)).expect("memory");
         let piece = |number: usize| {
             let mut buffer = pool.take().expect("one for each piece");
-            for (at, word) in buffer.as_mut().chunks_exact_mut(8).enumerate() {
+            for (at, word) in buffer.as_mut().as_chunks_mut::<8>().0.iter_mut().enumerate() {
                 word.copy_from_slice(&word_at(number, at).to_le_bytes());
             }
             Bytes::from_owner(buffer)

@@ -278,7 +278,7 @@ fn three_streams(out: &mut [u8], a: &[u8], b: &[u8]) {
 pub(crate) fn read_both(a: &[u8], b: &[u8]) -> u64 {
     let word = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().unwrap_or_default());
     let mut sums = [0u64; 16];
-    for (a, b) in a.chunks_exact(128).zip(b.chunks_exact(128)) {
+    for (a, b) in a.as_chunks::<128>().0.iter().zip(b.as_chunks::<128>().0.iter()) {
         for (at, sum) in sums.iter_mut().enumerate() {
             *sum = sum.wrapping_add(word(&a[8 * at..8 * at + 8])).wrapping_add(word(&b[8 * at..8 * at + 8]));
         }

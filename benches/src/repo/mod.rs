@@ -16,7 +16,7 @@ use velo_tests::repository::{assert_same_repository, git, refs};
 use crate::report::Report;
 
 /// Maximum wait for a replica.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     first::measure(report, quick)?;

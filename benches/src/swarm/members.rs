@@ -23,7 +23,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) {
     }
     let name = format!("16 nodes, one frozen 2 s of 10, {hours} h: deaths");
     if report.is_selected(&name) {
-        let (deaths, _) = frozen(Scenario::datacentre(NODES, 1), Duration::from_secs(hours * 3600));
+        let (deaths, _) = frozen(Scenario::datacentre(NODES, 1), Duration::from_hours(hours));
         report.at_most(&name, deaths as f64, "", 0.0, 0.0);
     }
     let name = "16 nodes: one view after a partition, p99";

@@ -21,7 +21,7 @@ const PULLERS: usize = 8;
 /// Rate of each link in each direction, low enough that the CPU is not the bottleneck.
 const MBIT: u32 = 100;
 /// Maximum duration of a download.
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_mins(10);
 const PORT: u16 = 8080;
 const TRACKER_PORT: u16 = 6969;
 const TORRENT_PORT: u16 = 6881;

@@ -18,7 +18,7 @@ use crate::tools;
 const NODES: usize = 6;
 const READERS: usize = 1000;
 /// A transfer that takes longer has failed.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// An origin with one file, and a counter of the bytes that nodes have read from it.
 struct Origin<'a> {

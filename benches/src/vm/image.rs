@@ -60,7 +60,7 @@ fn fill(random: &mut SmallRng, kind: u32, page: &mut [u8]) {
         2 => {
             // Records with a counter, a pointer into one region and empty fields.
             let first: u64 = random.random();
-            for (number, record) in page.chunks_exact_mut(32).enumerate() {
+            for (number, record) in page.as_chunks_mut::<32>().0.iter_mut().enumerate() {
                 record.fill(0);
                 record[..8].copy_from_slice(&first.wrapping_add(number as u64).to_le_bytes());
                 record[8..12].copy_from_slice(&random.random::<u32>().to_le_bytes());

@@ -63,7 +63,7 @@ pub(super) fn seal(contents: &Contents, passphrase: &str) -> Result<Vec<u8>, Aut
     let mut random = [0; 28];
     getrandom::fill(&mut random).map_err(|e| malformed(&e.to_string()))?;
     header.extend_from_slice(&random);
-    let mut sealed = postcard::to_stdvec(contents).expect("plain data");
+    let mut sealed = postcard::to_vec(contents).expect("plain data");
     derive_key(&header, passphrase)?
         .seal_in_place_append_tag(nonce(&header), Aad::from(&header), &mut sealed)
         .map_err(|_| malformed("it could not be encrypted"))?;

@@ -17,9 +17,9 @@ use velo_peers::signed::Signer;
 use super::{AuthorityError, files};
 
 /// Validity period of the authority's own certificate.
-const AUTHORITY_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+const AUTHORITY_LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
 /// Certificates are backdated by this much, because clocks differ.
-const CLOCK_SKEW: Duration = Duration::from_secs(600);
+const CLOCK_SKEW: Duration = Duration::from_mins(10);
 
 /// The authority of a cluster, on the node that has its key.
 pub struct Authority {

@@ -229,7 +229,7 @@ pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initia
         identity::Identity::load(data_dir)?.node
     } else {
         files::create_private_dir(&files.identity_dir())?;
-        let members = postcard::to_stdvec(&contents.members).expect("plain data");
+        let members = postcard::to_vec(&contents.members).expect("plain data");
         files::replace(&files.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
         create_node_identity(&files, &authority)?
     };

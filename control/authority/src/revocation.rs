@@ -112,9 +112,9 @@ impl Revocations {
     /// [`AuthorityError::Io`].
     pub fn store(&self, files: &Paths) -> Result<(), AuthorityError> {
         let Some(signed) = &self.signed else { return Ok(()) };
-        let mut bytes = postcard::to_stdvec(signed).expect("plain data");
+        let mut bytes = postcard::to_vec(signed).expect("plain data");
         for other in &self.diverged_lists {
-            let encoded = postcard::to_stdvec(other).expect("plain data");
+            let encoded = postcard::to_vec(other).expect("plain data");
             // A list that does not fit is omitted. Anti-entropy delivers it again.
             if (bytes.len() + encoded.len()) as u64 <= files::MAX_BYTES {
                 bytes.extend(encoded);

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 /// The endings of the parameters that hold a signature or a token.
 const SECRETS: [&str; 4] = ["signature", "sig", "token", "jwt"];
 /// The allowance for a wrong clock and for retries.
-const MARGIN: Duration = Duration::from_secs(300);
+const MARGIN: Duration = Duration::from_mins(5);
 /// The assumed rate of a download.
 const RATE_BYTES_PER_S: u64 = 10_000_000;
 

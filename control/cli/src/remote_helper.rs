@@ -41,7 +41,7 @@ fn read_command() -> anyhow::Result<String> {
     let mut line = Vec::new();
     let mut input = std::io::stdin().lock();
     let mut byte = [0];
-    while input.read(&mut byte)? == 1 && byte != [b'\n'] {
+    while input.read(&mut byte)? == 1 && byte[0] != b'\n' {
         line.push(byte[0]);
     }
     String::from_utf8(line).context("git sent text that is not UTF-8")

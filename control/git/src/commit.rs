@@ -159,7 +159,7 @@ impl<'a> CommitFiles<'a> {
         let output = run(&["check-attr", "--cached", "--stdin", "-z", "filter"], paths.into())?;
         let fields: Vec<&[u8]> = output.split(|byte| *byte == 0).collect();
         let tracked: HashSet<&[u8]> =
-            fields.chunks_exact(3).filter(|row| row[2] == b"lfs").map(|row| row[0]).collect();
+            fields.as_chunks::<3>().0.iter().filter(|row| row[2] == b"lfs").map(|row| row[0]).collect();
         let mut reader = BlobReader::new(self.git)?;
         for file in files {
             if matches!(file.kind, EntryKind::File | EntryKind::Executable)

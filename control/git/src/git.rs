@@ -41,7 +41,7 @@ pub const PARTIAL_CLONE_OPTIONS: [&str; 4] =
 
 /// Content of Velo's `.keep` files, which protect new packs from repacking until refs point into them.
 pub(crate) const KEEP_MARKER: &[u8] = b"velo\n";
-const KEEP_LIFETIME: Duration = Duration::from_secs(3600);
+const KEEP_LIFETIME: Duration = Duration::from_hours(1);
 
 /// Returns the path of `git`. With a full path, spawning avoids copying the page tables, which takes longer
 /// than most commands here.

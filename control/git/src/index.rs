@@ -68,7 +68,9 @@ impl PackIndex {
         let mut table = vec![0; (chunks + 1) * 12];
         file.read_exact_at(&mut table, 12)?;
         let entries: Vec<([u8; 4], u64)> = table
-            .chunks_exact(12)
+            .as_chunks::<12>()
+            .0
+            .iter()
             .map(|entry| {
                 let (id, position) = entry.split_at(4);
                 (id.try_into().expect("4 bytes"), u64::from_be_bytes(position.try_into().expect("8 bytes")))

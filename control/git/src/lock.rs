@@ -16,7 +16,7 @@ use crate::refs::decode_name;
 /// Age at which a lock may be stale. Git holds locks only briefly.
 const STALE_AGE: Duration = Duration::from_secs(10);
 /// Replaces [`STALE_AGE`] if Git may run in another PID namespace or on another host.
-const STALE_AGE_IF_HIDDEN: Duration = Duration::from_secs(3600);
+const STALE_AGE_IF_HIDDEN: Duration = Duration::from_hours(1);
 /// Maximum difference between file timestamps and the clock of process start times.
 const TIMESTAMP_TOLERANCE: Duration = Duration::from_millis(100);
 /// Polling interval for a possibly stale lock.

@@ -36,7 +36,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Read and write timeout. The authority takes at most 25 s to respond.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a request is repeated while the server is busy, and the delays between the attempts.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+const BUSY_TIMEOUT: Duration = Duration::from_mins(5);
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Number of connections that a server may close without a response. It does so if it has too many.
 const MAX_CLOSED: u32 = 5;
@@ -147,8 +147,8 @@ pub fn join(
     let invalid_response =
         |reason: &str| JoinError::InvalidResponse { address: address.to_owned(), reason: reason.to_owned() };
     let node = verify_certificate(&joined, token, &key).map_err(|reason| invalid_response(&reason))?;
-    let members = postcard::to_stdvec(&joined.members)
-        .map_err(|_| invalid_response("cannot encode the member list"))?;
+    let members =
+        postcard::to_vec(&joined.members).map_err(|_| invalid_response("cannot encode the member list"))?;
     write_atomically(&paths.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
     write_atomically(&paths.ca_certificate(), encode_pem(&joined.authority).as_bytes(), 0o644)?;
     write_atomically(&paths.node_certificate(), encode_pem(&joined.certificate).as_bytes(), 0o644)?;
@@ -318,7 +318,7 @@ fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<J
         })?;
     }
     let mut stream = StreamOwned::new(tls, tcp);
-    let bytes = postcard::to_stdvec(request).map_err(|error| invalid_response(error.to_string()))?;
+    let bytes = postcard::to_vec(request).map_err(|error| invalid_response(error.to_string()))?;
     let response = (|| {
         stream.write_all(&(bytes.len() as u32).to_le_bytes())?;
         stream.write_all(&bytes)?;

@@ -62,7 +62,7 @@ fn join(address: &Address, ours: &PreparedPair, theirs: &PreparedPair) {
 fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed | 1;
     let mut noise = vec![0; len];
-    for word in noise.chunks_exact_mut(8) {
+    for word in noise.as_chunks_mut::<8>().0 {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;

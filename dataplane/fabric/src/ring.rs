@@ -162,7 +162,7 @@ impl Waker {
         // Pairs with the fence in `sleep_unless`: a sleeper that misses the work has published its `skips`.
         fence(Ordering::SeqCst);
         let skips = &self.shared.skips;
-        if skips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |skips| skips.checked_sub(1)).is_err() {
+        if skips.try_update(Ordering::Relaxed, Ordering::Relaxed, |skips| skips.checked_sub(1)).is_err() {
             self.wake();
         }
     }

@@ -93,7 +93,7 @@ fn a_flood_does_no_harm() {
             let start = Instant::now();
             let mut bytes = 0u64;
             while !until() {
-                assert!(start.elapsed() < Duration::from_secs(300), "the flood does not end");
+                assert!(start.elapsed() < Duration::from_mins(5), "the flood does not end");
                 step(&mut a, &mut a_done, &mut idle_since);
                 for completion in &a_done {
                     let Completion::Read { tag, .. } = completion else { panic!("{completion:?}") };

@@ -185,13 +185,13 @@ impl Delta {
         let index = index.ok_or(DeltaError::Length { expected: tail_bytes, found: tail.len() as u64 })?;
 
         let (index, further_bases) = index.split_at(index_bytes - footer.further_bases * BLOB_BYTES);
-        let further_bases = further_bases.chunks_exact(BLOB_BYTES).map(parse_blob);
+        let further_bases = further_bases.as_chunks::<BLOB_BYTES>().0.iter().map(|blob| parse_blob(blob));
         let bases = std::iter::once(Ok(footer.base)).chain(further_bases).collect::<Result<_, _>>()?;
 
         let pieces = Pieces::new(footer.target.size_bytes);
         let mut changed: Vec<ChangedPiece> = Vec::with_capacity(footer.changed as usize);
         let mut body_at = 0;
-        for entry in index.chunks_exact(ENTRY_BYTES) {
+        for entry in index.as_chunks::<ENTRY_BYTES>().0 {
             let word = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("4 bytes"));
             let index = word(0);
             let body_bytes = word(4);

@@ -85,9 +85,9 @@ mod tests {
 
         #[test]
         fn encoding_matches_plain_vectors(plain in any::<(Option<Vec<u8>>, Vec<Vec<u8>>, Vec<MetadataEntry>, Reply)>()) {
-            let encoded = postcard::to_stdvec(&plain).expect("serialise");
+            let encoded = postcard::to_vec(&plain).expect("serialise");
             let bulk = Bulk(plain.0, plain.1, plain.2, plain.3.map_err(|wire| Failure::decode(&wire)));
-            prop_assert_eq!(&postcard::to_stdvec(&bulk).expect("serialise"), &encoded);
+            prop_assert_eq!(&postcard::to_vec(&bulk).expect("serialise"), &encoded);
             prop_assert_eq!(postcard::from_bytes::<Bulk>(&encoded), Ok(bulk));
         }
     }

@@ -99,7 +99,7 @@ impl Connection {
         if fds.len() > MAX_DESCRIPTORS {
             return Err(FrameError::InvalidDescriptors);
         }
-        let mut frame = postcard::to_io(message, vec![0; 4]).map_err(malformed)?;
+        let mut frame = postcard::serialize_with_flavor(message, vec![0; 4]).map_err(malformed)?;
         let len = frame.len() - 4;
         if len > MAX_FRAME_BYTES {
             return Err(FrameError::TooLarge(len));
@@ -237,7 +237,7 @@ impl Request {
     /// # Errors
     /// [`FrameError::Malformed`].
     pub fn to_bytes(&self) -> Result<Vec<u8>, FrameError> {
-        postcard::to_io(self, Vec::new()).map_err(malformed)
+        postcard::to_vec(self).map_err(malformed)
     }
 }
 
@@ -251,6 +251,7 @@ impl Response {
     }
 }
 
-fn malformed(error: postcard::Error) -> FrameError {
-    FrameError::Malformed(error.to_string())
+/// Only the debug form of postcard's errors names the cause.
+fn malformed(error: impl std::fmt::Debug) -> FrameError {
+    FrameError::Malformed(format!("its encoding is invalid: {error:?}"))
 }

@@ -16,7 +16,7 @@ const MIN_CACHE_PERCENT: u64 = 2;
 /// Maximum number of bytes that are freed beyond the headroom, so that not every write scans all files.
 const MAX_SLACK_BYTES: u64 = 1 << 30;
 /// Time in which the caller of a finished operation can use its result.
-pub(crate) const GRACE: Duration = Duration::from_secs(300);
+pub(crate) const GRACE: Duration = Duration::from_mins(5);
 /// Interval between checks for space that other programs have taken.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -95,7 +95,8 @@ impl<T> Environment<T> {
     /// Preallocates the reserve after the last page. Returns false if the disk is too full. File systems
     /// without `fallocate` get no reserve.
     pub fn renew_reserve(&self, env: &Env) -> bool {
-        let used_bytes = (env.info().last_page_number as u64 + 1) * u64::from(env.stat().page_size);
+        let used_bytes =
+            (env.info().last_page_number as u64 + 1) * u64::from(env.unnamed_database_stat().page_size);
         if used_bytes + RESERVE_BYTES <= self.allocated_bytes.load(Relaxed) {
             return true;
         }

@@ -8,8 +8,8 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
-use heed::Database;
 use heed::types::Bytes;
+use heed::{CommitOrAbort, Database};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -30,7 +30,7 @@ pub type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 /// A table, a key, and the new value or `None` for a deletion.
 pub(crate) type Update<'a> = (&'a str, &'a [u8], Option<&'a [u8]>);
 
-type Table = Database<Bytes, Bytes>;
+type Table = Database<'static, Bytes, Bytes>;
 
 /// Durable key-value tables. Every change is flushed before it is acknowledged.
 #[derive(Debug)]
@@ -83,8 +83,10 @@ fn clone_error(error: &StoreError) -> StoreError {
 /// Opens or creates the LMDB database. Tries a read transaction first, because a write costs a flush.
 fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
     let txn = env.read_txn().map_err(database_error)?;
-    let existing = env.open_database(&txn, Some("entries")).map_err(database_error)?;
-    txn.commit().map_err(database_error)?;
+    let existing = env.open_databases_and_commit(txn, |opener, txn| {
+        opener.open_database(txn, Some("entries")).map(CommitOrAbort::<_, ()>::Commit)
+    });
+    let existing = existing.map_err(database_error)?.unwrap_commit();
     if let Some(entries) = existing {
         return Ok(entries);
     }
@@ -92,10 +94,11 @@ fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
     // they are durable if the database exists.
     flush_dir(path)?;
     path.parent().map_or(Ok(()), flush_dir)?;
-    let mut txn = env.write_txn().map_err(database_error)?;
-    let entries = env.create_database(&mut txn, Some("entries")).map_err(database_error)?;
-    txn.commit().map_err(database_error)?;
-    Ok(entries)
+    let txn = env.write_txn().map_err(database_error)?;
+    let created = env.create_databases_and_commit(txn, |opener, txn| {
+        opener.create_database(txn, Some("entries")).map(CommitOrAbort::<_, ()>::Commit)
+    });
+    Ok(created.map_err(database_error)?.unwrap_commit())
 }
 
 fn encode_key(table: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {

@@ -60,8 +60,8 @@ impl GroupCoder for Avx2 {
             let [lower, upper] = transmute::<Group, [__m256i; 2]>(*group);
             if BITS <= 2 {
                 // Three comparisons are faster than a lookup.
-                for code in 1..1 << BITS {
-                    let symbol = _mm256_set1_epi8(table.symbols[code] as i8);
+                for (code, &symbol) in table.symbols[..1 << BITS].iter().enumerate().skip(1) {
+                    let symbol = _mm256_set1_epi8(symbol as i8);
                     let equal = high_bits(_mm256_cmpeq_epi8(lower, symbol), _mm256_cmpeq_epi8(upper, symbol));
                     for (bit, word) in words.iter_mut().enumerate() {
                         *word |= if code >> bit & 1 == 1 { equal } else { 0 };

@@ -14,8 +14,8 @@ fuzz_target!(|bytes: &[u8]| {
         return;
     }
     let mut builder = OutboardBuilder::new(size_bytes);
-    for (index, value) in values.chunks_exact(32).enumerate() {
-        builder.set(index as u64, value.try_into().expect("32 bytes"));
+    for (index, value) in values.as_chunks::<32>().0.iter().enumerate() {
+        builder.set(index as u64, *value);
     }
     let made = builder.finish();
     if let Ok(outboard) = Outboard::decode(made.id(), bytes) {

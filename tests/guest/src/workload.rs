@@ -85,7 +85,7 @@ fn lossy_write() {
     direct.and_then(|mut file| file.write_all(&Aligned([2; 4096]).0)).expect("direct I/O");
     write("cached", 3);
     print("written");
-    std::thread::sleep(Duration::from_secs(3600));
+    std::thread::sleep(Duration::from_hours(1));
 }
 
 fn lossy_read() {

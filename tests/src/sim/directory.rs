@@ -199,7 +199,7 @@ impl World {
         let started_at = self.queue.now();
         self.run(TICK * 3);
         while self.nodes.iter().any(|node| node.alive && node.directory.pending_announcements() > 0) {
-            assert!(self.queue.now() - started_at < Duration::from_secs(600), "announcements never finish");
+            assert!(self.queue.now() - started_at < Duration::from_mins(10), "announcements never finish");
             self.run(TICK);
         }
     }
@@ -349,7 +349,7 @@ impl World {
         let mut last = Duration::ZERO;
         while !left.is_empty() {
             let waited = self.queue.now() - started_at;
-            assert!(waited < Duration::from_secs(300), "{} ids are never found again", left.len());
+            assert!(waited < Duration::from_mins(5), "{} ids are never found again", left.len());
             left.retain(|id| match self.lookup(*id) {
                 Some(elapsed) => {
                     last = last.max(waited + elapsed);

@@ -24,7 +24,7 @@ const DELAY: Duration = Duration::from_millis(5);
 /// Time until a node detects a failure.
 const DETECTION_TIME: std::ops::Range<Duration> = Duration::from_secs(4)..Duration::from_secs(10);
 /// Grace period before the copies of a failed member are replaced.
-const GRACE_PERIOD: Duration = Duration::from_secs(300);
+const GRACE_PERIOD: Duration = Duration::from_mins(5);
 /// Bytes per second of a fetch: 10 Gbit/s.
 const RATE: u64 = 1_250_000_000;
 const EVICTION_INTERVAL: Duration = Duration::from_secs(20);
@@ -305,7 +305,7 @@ impl World {
         let started_at = self.queue.now();
         while !(self.copies().min >= wanted.min && self.copies().max <= wanted.max) {
             assert!(
-                self.queue.now() - started_at < Duration::from_secs(86_400),
+                self.queue.now() - started_at < Duration::from_hours(24),
                 "{:?}, {:?}",
                 self.copies(),
                 self.deficits()
@@ -531,7 +531,7 @@ pub fn disk_and_zone(scenario: Scenario) -> Results {
     world.run(Duration::from_secs(120));
     zone.iter().for_each(|node_index| world.set_alive(*node_index, true));
     let settled = world.run_until(three);
-    world.run(Duration::from_secs(900));
+    world.run(Duration::from_mins(15));
     assert_eq!(world.copies(), three, "they stay");
     let (evictions, below_minimum) = world.evictions();
     let repaired_bytes = world.moved_bytes() - initial_bytes;

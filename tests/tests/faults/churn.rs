@@ -18,7 +18,7 @@ const SHARD_BYTES: u64 = 6 << 20;
 const MBIT: u32 = 10;
 /// The number of nodes that start at a time. They all share the processors of this machine.
 const WAVE: usize = 32;
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_mins(10);
 const NAME: &str = "models/fleet:prod";
 const COUNTER: &str = "models/counter";
 

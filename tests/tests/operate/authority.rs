@@ -7,7 +7,7 @@ use velo_tests::{Cluster, Node, Settings, full, skip, wait_until};
 
 /// Library that fakes the clock of a process (the Debian package `faketime`).
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 /// Days per clock jump: more than the renewal time of a certificate, and less than its lifetime.
 const STEP: u32 = 25;
 

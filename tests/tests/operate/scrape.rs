@@ -39,7 +39,7 @@ fn invent_members(node: &Node) {
         record.name = format!("member-{at}");
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("a key").serialize_pem();
         let signed = Signer::from_pem(key.as_bytes()).expect("a key").sign(&record);
-        let value = postcard::to_stdvec(&signed).expect("plain data");
+        let value = postcard::to_vec(&signed).expect("plain data");
         velod.metadata_put("members", signed.signer.as_bytes(), Some(value), None).expect("it is kept");
     }
 }

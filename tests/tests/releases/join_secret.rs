@@ -41,9 +41,12 @@ fn start_api(account: &Path, published: &str) -> u16 {
     for (file, content) in [("ca.crt", &*identity.cert.pem()), ("namespace", "velo"), ("token", "test")] {
         fs::write(account.join(file), content).expect("written");
     }
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der()).into();
-    let config = ServerConfig::builder().with_no_client_auth();
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("versions")
+        .with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![identity.cert.der().clone()], key).expect("a key"));
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("an address").port();

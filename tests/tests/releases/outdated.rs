@@ -39,7 +39,7 @@ fn outdated_record(node: &Node, member: &Node) -> Signed {
 /// Stores such a record, which `node` loads at its next start.
 fn store_outdated_record(node: &Node, member: &Node) {
     let signed = outdated_record(node, member);
-    let value = postcard::to_stdvec(&signed).expect("plain data");
+    let value = postcard::to_vec(&signed).expect("plain data");
     node.socket().metadata_put(MEMBERS, signed.signer.as_bytes(), Some(value), None).expect("stored");
 }
 

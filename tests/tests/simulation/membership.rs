@@ -35,7 +35,7 @@ fn a_dead_node_is_known_everywhere_in_ten_seconds() {
 #[test]
 fn short_pauses_cause_no_false_failures() {
     let hours = if full() { 24 } else { 1 };
-    let (deaths, datagrams) = frozen(Scenario::datacentre(NODES, 1), Duration::from_secs(hours * 3600));
+    let (deaths, datagrams) = frozen(Scenario::datacentre(NODES, 1), Duration::from_hours(hours));
     println!("{hours} h, {datagrams} datagrams: {deaths} false failure reports");
     assert_eq!(deaths, 0);
 }
@@ -161,7 +161,7 @@ fn a_million_invented_members_leave_memory_in_bounds() {
     };
     while !(0..4).all(|index| known(&world, index)) {
         assert!(
-            world.now() - started_at < Duration::from_secs(600),
+            world.now() - started_at < Duration::from_mins(10),
             "it is never let in: {:?}",
             world.counts(1)
         );

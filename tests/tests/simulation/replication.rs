@@ -70,16 +70,16 @@ fn both_sides_of_a_partition_keep_enough_copies_and_converge() {
     world.cut(Some(0));
     world.run(Duration::from_secs(120));
     world.cut(None);
-    world.run(Duration::from_secs(600));
+    world.run(Duration::from_mins(10));
     assert_eq!((world.moved_bytes(), world.copies()), (before, three));
     // In a longer one, each side replaces the unreachable copies. The surplus is released afterwards.
     world.cut(Some(0));
-    world.run(Duration::from_secs(1800));
+    world.run(Duration::from_mins(30));
     let apart = world.moved_bytes();
     assert!(apart > before && world.copies().max > 3);
     world.cut(None);
     let elapsed = world.run_until(three);
-    world.run(Duration::from_secs(600));
+    world.run(Duration::from_mins(10));
     println!(
         "{} bytes moved while cut, {} after; one again in {elapsed:?}",
         apart - before,
@@ -97,7 +97,7 @@ fn full_failing_and_unresponsive_members_are_skipped() {
     world.fill(0);
     world.break_fetches(1);
     world.run_until(three);
-    world.run(Duration::from_secs(300));
+    world.run(Duration::from_mins(5));
     // The copies of a node that gossips but ignores requests are replaced eventually.
     world.set_unresponsive(5, true);
     world.lose_disk(5);

@@ -176,7 +176,7 @@ fn an_object_that_does_not_match_its_checksum_is_neither_delivered_nor_kept() {
         let set_byte = |byte: u8| {
             let file = std::fs::File::options().write(true).open(&object).expect("a file");
             file.write_all_at(&[byte], bytes / 2).expect("written");
-            file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(86_400)).expect("its date is set");
+            file.set_modified(std::time::UNIX_EPOCH + Duration::from_hours(24)).expect("its date is set");
         };
         let headers = format!(
             "if ($http_x_amz_checksum_mode) {{ add_header x-amz-checksum-sha256 {checksum}; \

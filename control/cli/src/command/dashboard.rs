@@ -10,7 +10,7 @@ use velo_context::node::Node;
 use super::token;
 
 /// The lifetime of a link that only observes.
-const LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const LIFETIME: Duration = Duration::from_hours(24);
 
 /// Print the address of the live page for the cluster and this node, including an access token
 #[derive(Debug, clap::Args)]

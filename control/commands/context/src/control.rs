@@ -13,7 +13,7 @@ use crate::interrupt::Interrupt;
 use crate::retry::Retry;
 
 /// Timeout of slow operations, such as an upload to the origin. It only guards against a hung server.
-const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const LONG_TIMEOUT: Duration = Duration::from_hours(24);
 /// The time for which a request is repeated, so that a load balancer can choose another node.
 const FAILOVER_TIME: Duration = Duration::from_secs(3);
 /// The number of nodes that may fail during one command.

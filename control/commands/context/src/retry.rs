@@ -8,7 +8,7 @@ use velo_pacing::Backoff;
 use crate::interrupt::Interrupt;
 
 /// The least time for which an overloaded server is asked again.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
+const BUSY_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The failures in a row of one transfer.
 pub struct Retry<'a> {

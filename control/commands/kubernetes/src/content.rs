@@ -27,7 +27,7 @@ use super::resource::Spec;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a URL is checked for a new version. It is also the longest delay between its retries.
-const URL_INTERVAL: Duration = Duration::from_secs(900);
+const URL_INTERVAL: Duration = Duration::from_mins(15);
 const MAX_NAME_RETRY_DELAY: Duration = Duration::from_secs(20);
 const MAX_BLOBS_PER_HOLD: usize = 50_000;
 /// All annotations of a Node share 256 KiB.

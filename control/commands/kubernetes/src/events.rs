@@ -13,7 +13,7 @@ use super::api::{Api, collection};
 /// The running time from which a transfer is reported.
 const MIN_ELAPSED_MS: u64 = 30_000;
 /// The pause between two events for the same content and reason.
-const PAUSE: Duration = Duration::from_secs(300);
+const PAUSE: Duration = Duration::from_mins(5);
 const MAX_EVENTS_PER_PAUSE: usize = 20;
 const MAX_MESSAGE_CHARS: usize = 1000;
 

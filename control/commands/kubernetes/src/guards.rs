@@ -18,7 +18,7 @@ const TEMPLATE_LABEL: &str = "leaving.velo/guard";
 /// Karpenter waits for the node's own pod, and would not regard a host with a guard as empty.
 const KARPENTER_LABEL: &str = "karpenter.sh/nodepool";
 /// Time for which the guard of a node that is down stays.
-const ABSENCE_LIMIT: Duration = Duration::from_secs(600);
+const ABSENCE_LIMIT: Duration = Duration::from_mins(10);
 const HOSTS_PER_REQUEST: usize = 100;
 
 fn text(value: &Value) -> &str {

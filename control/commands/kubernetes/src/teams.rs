@@ -21,7 +21,7 @@ use super::rights::{AUDIENCE, pod_trust, subject};
 const MAX_LABEL_CHARS: usize = 64;
 const TOKEN_LIFETIME_S: u64 = 3650 * 24 * 3600;
 /// Interval at which unchanged values are applied again.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(300);
+const REPAIR_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The content of the chart's ConfigMap.
 #[derive(Deserialize)]

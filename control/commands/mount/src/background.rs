@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum and maximum delay before a failed transfer is retried.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
 /// Interval between source requests, which keep velo-control from cancelling a waiting job.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(300);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(5);
 const MAX_BLOBS_PER_HOLD: usize = 50_000;
 /// Time for which shutdown waits for the threads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);

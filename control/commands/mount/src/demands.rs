@@ -300,7 +300,7 @@ mod tests {
     #[test]
     fn only_a_running_build_postpones_the_timeout() {
         let start = Instant::now();
-        let later = start + Duration::from_secs(600);
+        let later = start + Duration::from_mins(10);
         let plain = Demand {
             job: 1,
             checked_at: start,

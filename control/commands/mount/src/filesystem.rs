@@ -12,7 +12,7 @@ use fuser::{
     AccessFlags, BackingId, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
     INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, Notifier, OpenFlags, ReplyAttr, ReplyData,
     ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen,
-    ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxMask,
+    ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxMask, Whence,
 };
 use parking_lot::Mutex;
 use velo_object::PIECE_BYTES;
@@ -24,7 +24,7 @@ use crate::open_files::{Backing, OpenFiles, SharedOpenTable};
 use crate::reads::Reads;
 
 /// Lifetime of the kernel's cached entries and attributes. A mounted tree never changes.
-const CACHE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+const CACHE_TTL: Duration = Duration::from_hours(365 * 24);
 /// Limit on the kernel's read-ahead requests. It is high so that reads of missing content do not block
 /// others.
 const MAX_BACKGROUND: u16 = 512;
@@ -299,7 +299,7 @@ impl Filesystem for TreeFilesystem {
         Ok(())
     }
 
-    fn destroy(&mut self) {
+    fn destroy(&self) {
         self.reads.stop();
     }
 
@@ -320,7 +320,7 @@ impl Filesystem for TreeFilesystem {
         }
     }
 
-    fn statx(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, _: u32, _: StatxMask, reply: ReplyStatx) {
+    fn statx(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, _: StatxMask, reply: ReplyStatx) {
         reply.error(Errno::ENOSYS);
     }
 
@@ -422,7 +422,7 @@ impl Filesystem for TreeFilesystem {
     ) {
         self.list(inode.0, offset, |inode, next_offset, _, name| {
             let Some(attributes) = self.attributes(inode) else { return false };
-            reply.add(INodeNo(inode), next_offset, name, &CACHE_TTL, &attributes, Generation(0))
+            reply.add(next_offset, name, &CACHE_TTL, &attributes, Generation(0))
         });
         reply.ok();
     }
@@ -462,7 +462,7 @@ impl Filesystem for TreeFilesystem {
         reply.error(Errno::ENOTTY);
     }
 
-    fn lseek(&self, _: &Request, _: INodeNo, _: FileHandle, _: i64, _: i32, reply: ReplyLseek) {
+    fn lseek(&self, _: &Request, _: INodeNo, _: FileHandle, _: u64, _: Whence, reply: ReplyLseek) {
         reply.error(Errno::ENOSYS);
     }
 }

@@ -99,7 +99,7 @@ impl SharedOpenTable {
         let bytes = file.metadata()?.len();
         let mut table = vec![0; bytes as usize];
         file.read_exact_at(&mut table, 0)?;
-        for (inode, entry) in (0..).zip(table.chunks_exact(8)) {
+        for (inode, entry) in (0..).zip(table.as_chunks::<8>().0.iter()) {
             let [count, backing_id] =
                 [0, 4].map(|at| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| entry[at + byte])));
             if count > 0 {

@@ -17,7 +17,7 @@ use crate::profile::{Profile, Recorder};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The recording ends when no new piece has been read for this long.
 const RECORDING_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-const MAX_RECORDING_TIME: Duration = Duration::from_secs(600);
+const MAX_RECORDING_TIME: Duration = Duration::from_mins(10);
 const PIECES_PER_STEP: u64 = 4;
 /// Maximum number of outstanding steps. Pieces that readers wait for queue behind them.
 const MAX_IN_FLIGHT: usize = 8;

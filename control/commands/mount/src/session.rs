@@ -213,8 +213,7 @@ fn config(options: &Options, is_root: bool) -> fuser::Config {
     let mut config = fuser::Config::default();
     config.mount_options = vec![
         MountOption::FSName(options.source.clone()),
-        // A custom option, because `fuser` passes its own subtype option only to `fusermount3`.
-        MountOption::CUSTOM("subtype=velo".to_owned()),
+        MountOption::Subtype("velo".to_owned()),
         MountOption::RO,
         MountOption::DefaultPermissions,
     ];

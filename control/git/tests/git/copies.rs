@@ -20,13 +20,8 @@ fn follow(origin: &Git, replica: &Git, known: &Refs) -> Refs {
     let names = known.keys().chain(here.keys()).chain(target.keys());
     let refs: BTreeMap<String, Option<Oid>> =
         names.map(|name| (name.clone(), target.get(name).copied())).collect();
-    let wanted = DesiredRefs {
-        baseline: known,
-        refs,
-        head: "",
-        node: "n1",
-        stale_lock_age: Duration::from_secs(3600),
-    };
+    let wanted =
+        DesiredRefs { baseline: known, refs, head: "", node: "n1", stale_lock_age: Duration::from_hours(1) };
     let applied = replica.apply(&wanted).expect("applied");
     assert_eq!(applied.conflicts, Vec::<String>::new());
     assert_eq!(replica.refs(None).expect("refs"), target);
@@ -125,13 +120,8 @@ fn symbolic_refs_are_symbolic_in_copies_and_follow_their_target() {
     assert_eq!(names, ["refs/heads/main", "refs/heads/master"]);
     copy_objects(origin.dir(), replica.dir());
     let refs = moved.into_iter().map(|change| (change.name, change.new)).collect();
-    let wanted = DesiredRefs {
-        baseline: &known,
-        refs,
-        head: "",
-        node: "n1",
-        stale_lock_age: Duration::from_secs(3600),
-    };
+    let wanted =
+        DesiredRefs { baseline: &known, refs, head: "", node: "n1", stale_lock_age: Duration::from_hours(1) };
     replica.apply(&wanted).expect("applied");
     assert_eq!(listed(&origin), listed(&replica));
 

@@ -130,7 +130,7 @@ impl Scratch {
 fn wanted<'a>(known: &'a Refs, target: &Refs, node: &'a str) -> DesiredRefs<'a> {
     let changes = RefChange::between(known, target).into_iter();
     let refs: BTreeMap<String, Option<Oid>> = changes.map(|change| (change.name, change.new)).collect();
-    DesiredRefs { baseline: known, refs, head: "", node, stale_lock_age: Duration::from_secs(3600) }
+    DesiredRefs { baseline: known, refs, head: "", node, stale_lock_age: Duration::from_hours(1) }
 }
 
 fn assert_same(one: &Git, other: &Git) {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::readers::Key;
 
 /// Time for which a redirect URL is shared. The hub signs them for an hour.
-const URL_LIFETIME: Duration = Duration::from_secs(15 * 60);
+const URL_LIFETIME: Duration = Duration::from_mins(15);
 /// Time for which other members wait for one member's request to the hub.
 const HUB_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polling interval of the waiting members.

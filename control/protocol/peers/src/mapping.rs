@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn stored(signed: &Signed) -> Vec<u8> {
-        postcard::to_stdvec(signed).expect("plain data")
+        postcard::to_vec(signed).expect("plain data")
     }
 
     #[test]

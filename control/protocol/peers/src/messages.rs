@@ -377,7 +377,7 @@ pub enum MessageError {
 
 /// Encodes a message.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_io(message, vec![VERSION]).expect("plain data")
+    postcard::serialize_with_flavor(message, vec![VERSION]).expect("plain data")
 }
 
 /// Decodes a message.

@@ -221,6 +221,6 @@ mod tests {
         let key = "a/".parse().expect("a prefix");
         let value = Some(Rule { versions: 3, age_ms: 4 });
         let record = Record { cluster: [0; 32], key, version: 5, value };
-        assert_eq!(postcard::to_stdvec(&record).expect("plain data")[32..], *b"\x03a/*\x05\x01\x03\x04");
+        assert_eq!(postcard::to_vec(&record).expect("plain data")[32..], *b"\x03a/*\x05\x01\x03\x04");
     }
 }

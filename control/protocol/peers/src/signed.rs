@@ -58,7 +58,7 @@ impl Signer {
 
     /// Signs a statement.
     pub fn sign<T: Statement>(&self, statement: &T) -> Signed {
-        let body = postcard::to_stdvec(statement).expect("statements are plain data");
+        let body = postcard::to_vec(statement).expect("statements are plain data");
         let signature = self.0.sign(&signing_input(T::DOMAIN, &body)).as_ref().to_vec();
         Signed { signer: self.public(), body, signature }
     }
@@ -188,7 +188,7 @@ impl Signed {
 
     /// Returns the encoded size.
     pub fn encoded_bytes(&self) -> usize {
-        postcard::to_stdvec(self).map_or(0, |bytes| bytes.len())
+        postcard::to_vec(self).map_or(0, |bytes| bytes.len())
     }
 
     /// Bytes of the body.

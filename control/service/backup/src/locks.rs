@@ -15,9 +15,9 @@ use crate::record::{Hex, Record};
 
 const LOCKS: &str = "velo-backup-1/locks/";
 /// Time for which the holder of a lock may delete.
-const LEASE: Duration = Duration::from_secs(300);
+const LEASE: Duration = Duration::from_mins(5);
 /// Time for which a writer must have seen a lock before it removes it. The margin covers requests that are on their way.
-const STALE_AGE: Duration = Duration::from_secs(900);
+const STALE_AGE: Duration = Duration::from_mins(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Locks {

@@ -31,9 +31,9 @@ use crate::{packs, versions};
 const HOLD_TIME: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 /// The intervals of further passes, which find expired and lost versions: after an unfinished one, and after others.
-const RECHECK_INTERVALS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(3600)];
+const RECHECK_INTERVALS: [Duration; 2] = [Duration::from_mins(5), Duration::from_hours(1)];
 /// The lag from which a backup that does not fail is a problem.
-const MAX_LAG: Duration = Duration::from_secs(3600);
+const MAX_LAG: Duration = Duration::from_hours(1);
 /// Maximum number of members that are asked to take a name over.
 const MAX_STAND_INS: usize = 16;
 

@@ -16,7 +16,7 @@ use syn::{FnArg, ItemFn, Lifetime, ReturnType, parse_macro_input, parse_quote};
 /// Makes an async function return a boxed future that is `Send`. All elided lifetimes become that of the future.
 #[proc_macro_attribute]
 pub fn boxed(_: TokenStream, item: TokenStream) -> TokenStream {
-    let ItemFn { attrs, vis, mut sig, block } = parse_macro_input!(item);
+    let ItemFn { attrs, vis, mut sig, block, .. } = parse_macro_input!(item);
     if sig.asyncness.take().is_none() || !sig.generics.params.is_empty() {
         let message = "`boxed` needs an async function without generic parameters";
         return syn::Error::new_spanned(sig, message).into_compile_error().into();
@@ -69,7 +69,7 @@ impl VisitMut for ElidedLifetimes {
     }
 
     fn visit_receiver_mut(&mut self, receiver: &mut syn::Receiver) {
-        if let Some((_, lifetime)) = &mut receiver.reference {
+        if let syn::ReceiverKind::Reference(_, lifetime, _) = &mut receiver.kind {
             lifetime.get_or_insert_with(|| parse_quote!('future));
         }
         visit_mut::visit_receiver_mut(self, receiver);
@@ -83,5 +83,5 @@ impl VisitMut for ElidedLifetimes {
     // The lifetimes in `Fn(&T)` and `fn(&T)` belong to each call.
     fn visit_parenthesized_generic_arguments_mut(&mut self, _: &mut syn::ParenthesizedGenericArguments) {}
 
-    fn visit_type_bare_fn_mut(&mut self, _: &mut syn::TypeBareFn) {}
+    fn visit_type_fn_ptr_mut(&mut self, _: &mut syn::TypeFnPtr) {}
 }

@@ -108,7 +108,7 @@ pub(crate) async fn load_signed(
     for (_, value) in velod.metadata_scan(table).await? {
         match postcard::from_bytes(&value) {
             Ok(signed) => statements.push((signed, mac_key.verify(table, &value))),
-            Err(error) => tracing::warn!(table, %error, "skipped a stored record"),
+            Err(error) => tracing::warn!(table, ?error, "skipped a stored record"),
         }
     }
     Ok(statements)

@@ -162,7 +162,7 @@ pub async fn join(first: &Core, dir: &TempDir, secret: [u8; 16]) -> Result<Joine
     std::fs::write(files.node_key(), &key).expect("written");
     let request = velo_authority::create_csr(&key).expect("a request");
     let request = JoinRequest { version: JOIN_VERSION, secret, request };
-    let payload = postcard::to_stdvec(&request).expect("serialisable");
+    let payload = postcard::to_vec(&request).expect("serialisable");
     let reply = first.admission.handle_unauthenticated(([127, 0, 0, 1], 9).into(), &payload).await;
     let reply = reply.map_err(|refusal| refusal.message)?;
     let joined: Joined = postcard::from_bytes(&reply).expect("a response");

@@ -29,7 +29,7 @@ const UPLOAD_LIFETIME_MS: u64 = 30 * 24 * 3600 * 1000;
 /// The same for a job with several entries, whose id is that of no token.
 const JOB_UPLOAD_LIFETIME_MS: u64 = 24 * 3600 * 1000;
 /// The time after its last use for which a decision stays.
-const DECISION_LIFETIME: Duration = Duration::from_secs(3600);
+const DECISION_LIFETIME: Duration = Duration::from_hours(1);
 const MAX_DECISIONS: usize = 1 << 16;
 /// The number of recently used trees that are searched first, for each of this many tokens.
 const RECENT_TREES: usize = 64;

@@ -26,7 +26,7 @@ use crate::observe::reports::ReportProblems;
 use crate::observe::speed_test::SpeedTests;
 
 /// Interval between expiry passes.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// Interval at which short-lived members expire, and the number of deleted names is checked. Too many of these
 /// trigger an early pass.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);

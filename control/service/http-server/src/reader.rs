@@ -35,7 +35,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of one wait request to velod. It is short, so that many waiting readers all get served.
 const DEMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum total wait to open a blob, even if other jobs ahead of it make progress.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(300);
+const OPEN_TIMEOUT: Duration = Duration::from_mins(5);
 /// Initial and maximum polling interval while opening. Small blobs arrive within milliseconds.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
 

@@ -54,7 +54,7 @@ pub async fn serve(
     let connections = GracefulShutdown::new();
 
     let accept = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {

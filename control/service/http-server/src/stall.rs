@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
 /// The timeout of most ports. It is long, because programs keep a response open while they compute.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(900);
+pub const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 /// The timeout of the mirrors, where a few responses can hold all the memory for documents.
 pub const MIRROR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 

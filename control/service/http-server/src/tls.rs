@@ -32,7 +32,11 @@ fn load([certificate, key]: &[PathBuf; 2]) -> anyhow::Result<TlsAcceptor> {
     let key = read(key)
         .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
         .with_context(|| format!("`http.private_key`: cannot read a key from {}", key.display()))?;
-    let config = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, key);
     Ok(Arc::new(config.context("`http.certificate` does not fit `http.private_key`")?).into())
 }
 

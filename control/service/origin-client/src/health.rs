@@ -24,7 +24,7 @@ const PROBE_WINDOW: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which a failure counts without further evidence.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
-const MAX_PAUSE: Duration = Duration::from_secs(3600);
+const MAX_PAUSE: Duration = Duration::from_hours(1);
 
 /// The outcome of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -248,7 +248,7 @@ mod tests {
     async fn a_rate_limit_pauses_its_caller_and_an_outage_everybody() {
         let [alice, bob] = ["alice", "bob"].map(|caller| Health::of("http://busy.test/a", Some(caller)));
         ask(&alice, Signal::of_status(429, Some("600")), 0, false).await;
-        assert_eq!(alice.pause(), Some((Outage::RateLimit, Duration::from_secs(600))));
+        assert_eq!(alice.pause(), Some((Outage::RateLimit, Duration::from_mins(10))));
         assert_eq!(ask(&alice, Signal::Up, 0, true).await, (true, 0));
         assert_eq!(ask(&bob, Signal::of_status(503, None), 0, true).await, (true, 0));
         assert_eq!(ask(&bob, Signal::Up, 0, true).await, (false, 0), "a quick failure starts no pause");

@@ -15,7 +15,7 @@ use super::servers::{self, record_delay};
 use super::service::Service;
 
 /// Retry period for 429 and 503. Rate limits have windows of several minutes.
-const BUSY_RETRY_PERIOD: Duration = Duration::from_secs(600);
+const BUSY_RETRY_PERIOD: Duration = Duration::from_mins(10);
 /// Retry period for other transient errors.
 const ERROR_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Retry period for connection errors before any data has arrived. The host name may be wrong, or only
@@ -216,7 +216,7 @@ mod tests {
         let mut queued = RetryBudget::new(true);
         servers::update(url, |state| state.answered_at = Some(Instant::now()));
         // The server may just have been idle until the first failure.
-        tokio::time::sleep(Duration::from_secs(600)).await;
+        tokio::time::sleep(Duration::from_mins(10)).await;
         queued.started_at = Instant::now();
         for expected_s in [60, 40, 20, 3, 3] {
             queued.excluding(tokio::time::sleep(Duration::from_secs(20))).await;

@@ -27,22 +27,22 @@ impl Element {
                     if stack.len() > MAX_DEPTH {
                         return None;
                     }
-                    let name = String::from_utf8_lossy(tag.local_name().as_ref()).into_owned();
+                    let name = tag.local_name().as_ref().to_owned();
                     stack.push(Self { name, ..Self::default() });
                 }
                 Event::Empty(tag) => {
-                    let name = String::from_utf8_lossy(tag.local_name().as_ref()).into_owned();
+                    let name = tag.local_name().as_ref().to_owned();
                     current.children.push(Self { name, ..Self::default() });
                 }
                 Event::End(_) => {
                     let element = stack.pop()?;
                     stack.last_mut()?.children.push(element);
                 }
-                Event::Text(text) => current.text.push_str(&text.decode().ok()?),
-                Event::CData(text) => current.text.push_str(&text.decode().ok()?),
+                Event::Text(text) => current.text.push_str(&text),
+                Event::CData(text) => current.text.push_str(&text),
                 Event::GeneralRef(reference) => match reference.resolve_char_ref().ok()? {
                     Some(char) => current.text.push(char),
-                    None => current.text.push_str(escape::resolve_xml_entity(&reference.decode().ok()?)?),
+                    None => current.text.push_str(escape::resolve_xml_entity(&reference)?),
                 },
                 Event::Eof => break,
                 Event::Comment(_) | Event::Decl(_) | Event::PI(_) | Event::DocType(_) => {}

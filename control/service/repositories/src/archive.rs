@@ -84,6 +84,6 @@ impl Archive {
     }
 
     pub(super) fn set_purged(&self, purge: Option<Rank>) -> io::Result<()> {
-        self.write(PURGED, &postcard::to_stdvec(&purge).expect("plain data"), true)
+        self.write(PURGED, &postcard::to_vec(&purge).expect("plain data"), true)
     }
 }

@@ -21,7 +21,7 @@ use super::replica::Follower;
 /// Maximum number of the changes of one update in a response.
 const MAX_CHANGES: usize = 100;
 /// Timeout of a return through another node, which may send a large pack.
-const REVERT_TIMEOUT: Duration = Duration::from_secs(600);
+const REVERT_TIMEOUT: Duration = Duration::from_mins(10);
 
 fn view(update: u64, written_ms: u64, changed_refs: u64, changes: &[RefChange]) -> RepositoryUpdateView {
     let view = |change: &RefChange| RefChangeView {

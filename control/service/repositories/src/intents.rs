@@ -15,7 +15,7 @@ use velo_runtime::now_ms;
 use super::error::RepositoryError;
 
 /// Time after which a process in another PID namespace is assumed dead.
-const UNKNOWN_PROCESS_TIMEOUT: Duration = Duration::from_secs(600);
+const UNKNOWN_PROCESS_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Time for the hook's final report to arrive.
 const REPORT_GRACE: Duration = Duration::from_secs(3);

@@ -45,7 +45,7 @@ impl Journal {
         if intent.changes.len() > MAX_STORED_REFS {
             intent.changes.clear();
         }
-        let value = postcard::to_stdvec(&intent).expect("plain data");
+        let value = postcard::to_vec(&intent).expect("plain data");
         Ok(self.velod.metadata_put(INTENTS, &metadata_key(name, &key), Some(value)).await?)
     }
 

@@ -33,7 +33,7 @@ impl LfsPins {
     }
 
     async fn save(&self, id: BlobId, record: &Record) -> Result<(), RepositoryError> {
-        let value = (!record.mirrors.is_empty()).then(|| postcard::to_stdvec(record).expect("plain data"));
+        let value = (!record.mirrors.is_empty()).then(|| postcard::to_vec(record).expect("plain data"));
         Ok(self.velod.metadata_put(TABLE, id.as_bytes(), value).await?)
     }
 

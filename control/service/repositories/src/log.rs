@@ -140,7 +140,7 @@ impl LogStore {
     /// Signs an entry and stores it.
     pub(super) async fn write_entry<T: Statement>(&self, entry: &T) -> Result<SizedBlob, RepositoryError> {
         let signed = self.cluster.identity.load().signer.sign(entry);
-        let bytes = postcard::to_stdvec(&signed).expect("plain data");
+        let bytes = postcard::to_vec(&signed).expect("plain data");
         let ingested = self.velod.ingest_bytes(BlobId::of(&bytes), bytes).await?;
         Ok(SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes })
     }

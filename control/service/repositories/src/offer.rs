@@ -33,7 +33,7 @@ use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 
 /// Timeout of a forwarded push. The primary ends one that makes no progress much earlier.
-const PUSH_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const PUSH_TIMEOUT: Duration = Duration::from_hours(24);
 /// Interval at which a forwarded push checks that the primary is up.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -14,9 +14,9 @@ use super::survey::BEHIND_FORGE;
 /// Time for which a failure must persist before the status reports it. Most failures are transient.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// Time for which a refused push is reported, unless a later one succeeds.
-const REFUSAL_REPORT_TIME: Duration = Duration::from_secs(300);
+const REFUSAL_REPORT_TIME: Duration = Duration::from_mins(5);
 /// Time for which a repair is reported.
-const REPAIR_REPORT_TIME: Duration = Duration::from_secs(3600);
+const REPAIR_REPORT_TIME: Duration = Duration::from_hours(1);
 
 const CONFLICT: &str = "conflict";
 const HOOKS: &str = "hooks";

@@ -26,10 +26,10 @@ use super::registry::{LocalRepository, Registry};
 use super::survey::Survey;
 
 /// Time for which a copy keeps an update, and so can return to the state before it.
-const HISTORY_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+const HISTORY_TIME: Duration = Duration::from_hours(30 * 24);
+const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// Timeout of the primary's part, which repacks the repository.
-const REPACK_TIMEOUT: Duration = Duration::from_secs(3600);
+const REPACK_TIMEOUT: Duration = Duration::from_hours(1);
 /// Maximum wait for running pushes, and for the other copies.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

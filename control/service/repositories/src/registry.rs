@@ -309,7 +309,7 @@ impl Registry {
         log: &Log,
     ) -> Result<(), RepositoryError> {
         let Some(last) = &log.last else { return Ok(()) };
-        let value = postcard::to_stdvec(&Checkpoint { last: last.id }).expect("plain data");
+        let value = postcard::to_vec(&Checkpoint { last: last.id }).expect("plain data");
         self.velod.metadata_put(CHECKPOINTS, repository.name.as_str().as_bytes(), Some(value)).await?;
         repository.update_state(log);
         Ok(())

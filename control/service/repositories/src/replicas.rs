@@ -41,7 +41,7 @@ impl ReplicaStore {
     pub(super) async fn save(&self, replicas: Replicas) -> Result<(), RepositoryError> {
         let id = replicas.id();
         if !self.known.lock().contains_key(&id) {
-            let value = postcard::to_stdvec(&replicas).expect("plain data");
+            let value = postcard::to_vec(&replicas).expect("plain data");
             self.cluster.peers().velod.metadata_put(TABLE, &id, Some(value)).await?;
             self.known.lock().insert(id, replicas);
         }

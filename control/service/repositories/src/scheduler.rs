@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the full scan, which finds changes that bypassed the hooks, and repairs the hooks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval of the full scan for a repository whose timestamps show no change.
-const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_hours(24);
 /// Initial and maximum delay after a failure.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
 

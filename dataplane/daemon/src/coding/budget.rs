@@ -44,7 +44,7 @@ mod tests {
     /// Serves 10,000 pieces, and returns the number that were coded and the time in µs. A plain piece takes
     /// the thread 300 µs and the link `link_us`. Coding adds 400 µs, and saves a third of the link's time.
     fn serve(link_us: u64, has_free_core: bool) -> (u64, u64) {
-        record_idle(Duration::from_secs(3600));
+        record_idle(Duration::from_hours(1));
         let mut coded = 0;
         let mut now = 0u64;
         let mut link_free_at = 0u64;

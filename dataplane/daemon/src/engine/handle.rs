@@ -61,7 +61,7 @@ impl Shared {
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = since_epoch.as_millis() as u64;
         let advance = |next: u64| Some(next.max(now) + 1);
-        let next = self.next_job.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance);
+        let next = self.next_job.try_update(Ordering::Relaxed, Ordering::Relaxed, advance);
         next.unwrap_or_else(|next| next).max(now)
     }
 }

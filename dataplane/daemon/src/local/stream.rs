@@ -17,7 +17,7 @@ use crate::error::store_error;
 
 /// Interval between checks for a disconnected client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const MAX_WAIT: Duration = Duration::from_secs(3600);
+const MAX_WAIT: Duration = Duration::from_hours(1);
 /// Interval between progress reports of a verification.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 

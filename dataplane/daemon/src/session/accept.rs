@@ -343,7 +343,7 @@ async fn accept_join(
             Err(Failure::new(FailureCode::Busy, message))
         }
     };
-    let bytes = postcard::to_stdvec(&reply).map_err(|error| error.to_string())?;
+    let bytes = postcard::to_vec(&reply).map_err(|error| error.to_string())?;
     let response = async {
         write_bytes(&mut stream, &bytes).await?;
         stream.shutdown().await

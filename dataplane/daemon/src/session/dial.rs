@@ -36,7 +36,7 @@ const LOCAL_CIRCUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Wait for a session with the node at which a route leaves this zone.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum interval between direct dials to a member with a relayed session.
-const DIRECT_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
+const DIRECT_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_mins(5));
 
 /// The results of earlier dials to one member.
 #[derive(Debug, Default)]

@@ -366,7 +366,7 @@ mod tests {
             ("efa".into(), vec![9], 300);
         let bytes =
             [&[2, 3][..], b"efa", &[1, 7, 5, 3, 0, 16, 1], &[1; 16], &[0, 0, 172, 2, 0, 1, 9]].concat();
-        assert_eq!(postcard::to_stdvec(&OfferedFabric::Rails(rails.clone())).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&OfferedFabric::Rails(rails.clone())).unwrap(), bytes);
         rails.ports[0].endpoint = vec![9; 129];
         assert!(offer(OfferedFabric::Rails(rails)).check().is_err());
     }

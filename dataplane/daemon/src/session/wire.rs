@@ -107,7 +107,7 @@ pub(super) enum Frame {
 impl Frame {
     /// Encodes the frame with its length prefix.
     pub(super) fn encode(&self) -> Result<Vec<u8>, io::Error> {
-        let mut bytes = postcard::to_io(self, vec![0; 4]).map_err(io::Error::other)?;
+        let mut bytes = postcard::serialize_with_flavor(self, vec![0; 4]).map_err(io::Error::other)?;
         let len = bytes.len() - 4;
         if len > MAX_FRAME_BYTES {
             return Err(io::Error::other(format!(
@@ -157,7 +157,7 @@ pub(super) async fn read_frame(
     match postcard::take_from_bytes(&bytes) {
         Ok((frame, [])) => Ok(frame),
         Ok(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "trailing bytes after a message")),
-        Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+        Err(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "a message cannot be decoded")),
     }
 }
 

@@ -23,7 +23,7 @@ const CREDITS_PER_S: u64 = 100;
 const BURST: Duration = Duration::from_millis(100);
 /// Bounds on the values from other nodes. One piece takes 8.4 s at the lowest rate.
 const MAX_RESERVATION: Duration = Duration::from_secs(10);
-const MAX_DELAY: Duration = Duration::from_secs(600);
+const MAX_DELAY: Duration = Duration::from_mins(10);
 const MAX_ZONES: usize = 1024;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks whether a skipped member has returned.

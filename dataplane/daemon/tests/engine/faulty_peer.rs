@@ -68,10 +68,7 @@ impl Serve for FaultyServe {
             from.get(range.start as usize..end).filter(|bytes| !bytes.is_empty()).ok_or(Refusal::NotHere)?;
         let is_piece = description != ReadKind::Outboard;
         if is_piece
-            && self
-                .left
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
-                .is_err()
+            && self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err()
         {
             return Err(Refusal::Refused);
         }
@@ -104,8 +101,8 @@ fn outboard_of(content: &[u8]) -> Outboard {
 /// Forges an outboard for half the size by merging pairs of chaining values. It has the same root.
 fn half(outboard: &Outboard) -> Outboard {
     use blake3::hazmat::{Mode, merge_subtrees_non_root};
-    let values = outboard.values().chunks_exact(2);
-    let merged = values.map(|pair| merge_subtrees_non_root(&pair[0], &pair[1], Mode::Hash)).collect();
+    let values = outboard.values().as_chunks::<2>().0.iter();
+    let merged = values.map(|[left, right]| merge_subtrees_non_root(left, right, Mode::Hash)).collect();
     Outboard::from_values(outboard.id(), outboard.size_bytes() / 2, merged).expect("it merges to the root")
 }
 

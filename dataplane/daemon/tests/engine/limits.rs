@@ -52,7 +52,7 @@ fn receiver(network: &Network, number: u8, change: impl FnOnce(&mut DataPlaneOpt
         options.streams_per_peer = 1;
         options.adds_streams = false;
         options.memory_bytes = 2 * BUFFERS * PIECE;
-        options.stall_timeout = Duration::from_secs(600);
+        options.stall_timeout = Duration::from_mins(10);
         change(options);
     })
 }

@@ -284,7 +284,7 @@ fn a_stalled_source_is_replaced() {
     let b = Node::start(&network, 2);
     let bytes = content(9, 20 * MIB);
     let blob = a.put(&bytes);
-    let stalling = FaultyPeer::start(&network, 9, &bytes, Fault::Slow(Duration::from_secs(3600)));
+    let stalling = FaultyPeer::start(&network, 9, &bytes, Fault::Slow(Duration::from_hours(1)));
     let job = b.pull_blob(blob, &[stalling.id, a.id]);
     b.complete(job);
     assert_eq!(b.read(&blob), bytes);

@@ -23,7 +23,7 @@ pub const LEASES_PER_READ: u32 = 4;
 /// The default duration of a lease.
 pub const LEASE: Duration = Duration::from_secs(10);
 /// The maximum duration of a lease.
-pub const LEASE_MAX: Duration = Duration::from_secs(600);
+pub const LEASE_MAX: Duration = Duration::from_mins(10);
 /// The reader treats the last 1/n of a lease as expired, to allow for clock drift. chrony slews a clock by at
 /// most 1/12 (`maxslewrate`), and the two clocks may be slewed in opposite directions.
 pub const LEASE_MARGIN_DIVISOR: u32 = 6;

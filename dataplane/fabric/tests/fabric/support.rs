@@ -199,8 +199,8 @@ pub struct Pair {
 /// Options with timeouts that a busy machine does not reach.
 pub fn options() -> TcpOptions {
     TcpOptions {
-        stall_timeout: Duration::from_secs(600),
-        send_timeout: Duration::from_secs(600),
+        stall_timeout: Duration::from_mins(10),
+        send_timeout: Duration::from_mins(10),
         ..TcpOptions::default()
     }
 }

@@ -115,7 +115,7 @@ impl PackIndex {
         let mut layout = Layout::default();
         let mut offset_bytes = 0u64;
         let mut ended = false;
-        for record in index.chunks_exact(INDEX_ENTRY_BYTES as usize) {
+        for record in index.as_chunks::<{ INDEX_ENTRY_BYTES as usize }>().0 {
             let blob = BlobId::from_bytes(record[..32].try_into().expect("32 bytes"));
             let len = u32::from_le_bytes(record[32..].try_into().expect("4 bytes"));
             if u64::from(len) > PACKED_FILE_BYTES {

@@ -78,7 +78,7 @@ fn check_offsets(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let bytes = tree.as_bytes();
     let names = u32_at(bytes, header::NAMES);
     let mut last = 0;
-    for (index, offset) in bytes[tree.offsets_at..tree.names_at].chunks_exact(4).enumerate() {
+    for (index, offset) in bytes[tree.offsets_at..tree.names_at].as_chunks::<4>().0.iter().enumerate() {
         let offset = u32_at(offset, 0..4);
         let is_valid = match index {
             0 => offset == 0,

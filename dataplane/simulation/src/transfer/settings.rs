@@ -66,7 +66,7 @@ impl Transfer {
             window_max_bytes: limits::WINDOW_MAX_BYTES,
             stall_timeout: Duration::from_secs(5),
             queue_target: Duration::from_micros(100),
-            timeout: Duration::from_secs(3_600),
+            timeout: Duration::from_hours(1),
         }
     }
 

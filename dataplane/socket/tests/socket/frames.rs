@@ -45,7 +45,7 @@ fn send_raw(stream: &UnixStream, bytes: &[u8], fds: &[BorrowedFd<'_>]) {
 }
 
 fn frame(request: &Request) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(request, vec![0; 4]).expect("encoded");
+    let mut bytes = postcard::serialize_with_flavor(request, vec![0; 4]).expect("encoded");
     let len = (bytes.len() - 4) as u32;
     bytes[..4].copy_from_slice(&len.to_le_bytes());
     bytes

@@ -47,8 +47,8 @@ fn owners() -> Vec<Owner> {
 
 /// Returns a request that other crates cannot construct, from its number and fields.
 fn decoded(variant: &str, number: u8, fields: impl Serialize) -> Request {
-    let request = postcard::from_bytes(&postcard::to_stdvec(&(number, fields)).expect("plain data"))
-        .expect("a request");
+    let request =
+        postcard::from_bytes(&postcard::to_vec(&(number, fields)).expect("plain data")).expect("a request");
     assert!(format!("{request:?}").starts_with(&format!("{variant} ")), "{request:?}");
     request
 }
@@ -296,7 +296,7 @@ fn responses() -> Vec<Response> {
 fn lines<T: Serialize + DeserializeOwned + Debug>(what: &str, messages: &[T]) -> String {
     let mut lines = String::new();
     for (number, message) in messages.iter().enumerate() {
-        let bytes = postcard::to_stdvec(message).expect("plain data");
+        let bytes = postcard::to_vec(message).expect("plain data");
         assert_eq!(usize::from(bytes[0]), number, "the numbers of messages never change: {message:?}");
         let (again, rest) = postcard::take_from_bytes::<T>(&bytes).expect("it reads back");
         assert_eq!((format!("{again:?}"), rest.len()), (format!("{message:?}"), 0));

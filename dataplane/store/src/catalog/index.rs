@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use heed::types::Bytes;
-use heed::{Database, DatabaseFlags, RoTxn, RwTxn};
+use heed::{CommitOrAbort, Database, DatabaseFlags, RoTxn, RwTxn};
 use velo_files::stamp::Stamp;
 use velo_object::pack::{Extent, Extents};
 use velo_object::{BlobId, PackEntry};
@@ -36,7 +36,7 @@ const RELEASE_MEMORY_THRESHOLD: usize = 1024;
 /// Maximum number of locations of one blob that [`Index::copies`] considers.
 const MAX_COPIES: usize = 16;
 
-type Table = Database<Bytes, Bytes>;
+type Table = Database<'static, Bytes, Bytes>;
 
 /// A complete blob or pack in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,17 +180,19 @@ fn for_each_sorted(
 
 impl Tables {
     fn create(env: &Env) -> heed::Result<Self> {
-        let mut txn = env.write_txn()?;
-        let files = env.create_database(&mut txn, Some("files"))?;
-        let packed = env
-            .database_options()
-            .types::<Bytes, Bytes>()
-            .flags(DatabaseFlags::DUP_SORT | DatabaseFlags::DUP_FIXED)
-            .name("packed")
-            .create(&mut txn)?;
-        let verified = env.create_database(&mut txn, Some("verified"))?;
-        let thin = env.create_database(&mut txn, Some("thin"))?;
-        txn.commit()?;
+        let created = env.create_databases_and_commit(env.write_txn()?, |opener, txn| {
+            let files = opener.create_database(txn, Some("files"))?;
+            let packed = opener
+                .database_options()
+                .types::<Bytes, Bytes>()
+                .flags(DatabaseFlags::DUP_SORT | DatabaseFlags::DUP_FIXED)
+                .name("packed")
+                .create(txn)?;
+            let verified = opener.create_database(txn, Some("verified"))?;
+            let thin = opener.create_database(txn, Some("thin"))?;
+            heed::Result::Ok(CommitOrAbort::<_, ()>::Commit((files, packed, verified, thin)))
+        })?;
+        let (files, packed, verified, thin) = created.unwrap_commit();
         Ok(Self { files, packed, verified, thin })
     }
 

@@ -39,10 +39,10 @@ const MAX_UNSIZED_BYTES: u64 = 1 << 40;
 const ASSUMED_BYTES: u64 = 1 << 30;
 
 /// Time after which a closed draft can no longer be resumed.
-const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_AGE: Duration = Duration::from_hours(7 * 24);
+const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// Time for which peers can read a committed draft by its key, and the maximum number of such keys.
-const ALIAS_TTL: Duration = Duration::from_secs(3600);
+const ALIAS_TTL: Duration = Duration::from_hours(1);
 const MAX_ALIASES: usize = 4096;
 
 /// The properties of a draft.

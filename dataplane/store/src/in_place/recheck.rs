@@ -18,7 +18,7 @@ use crate::{Damage, StoreError};
 /// The pause before the next background check of a file that is open for writing.
 const RETRY_BUSY: Duration = Duration::from_secs(2);
 /// Retry delay after an error. It is long, because each attempt may read the entire file.
-const RETRY_FAILED: Duration = Duration::from_secs(300);
+const RETRY_FAILED: Duration = Duration::from_mins(5);
 
 impl InPlace {
     /// Hashes a file whose stamp has changed. It gets a new stamp if it still holds the blob.

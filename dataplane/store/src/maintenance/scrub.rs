@@ -142,7 +142,7 @@ impl Scrubber {
     }
 
     fn save(&self, position: &Position) {
-        let bytes = postcard::to_stdvec(position).expect("the position is serialisable");
+        let bytes = postcard::to_vec(position).expect("the position is serialisable");
         if let Err(error) = self.metadata_db.put_if(TABLE, KEY, Some(&bytes), None) {
             tracing::debug!(%error, "cannot save the position of the scrub");
         }

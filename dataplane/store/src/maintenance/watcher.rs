@@ -30,7 +30,7 @@ const SWEEP_BATCH_SIZE: usize = 64;
 /// Limits watch updates to 1/50 of the thread's time.
 const UPDATE_SHARE: u32 = 50;
 /// An unavailable location of an unpinned blob is removed after this time.
-const EXPIRY: Duration = Duration::from_secs(7 * 24 * 3600);
+const EXPIRY: Duration = Duration::from_hours(7 * 24);
 
 /// The blobs of one directory by file name.
 type Directory = HashMap<OsString, Vec<BlobId>>;

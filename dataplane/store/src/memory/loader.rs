@@ -26,7 +26,7 @@ use crate::verifier::{Verifier, has_reliable_stamp};
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A load displaces only copies that were unused for this long. Otherwise the files of a model that is larger than
 /// the tier would displace each other.
-const MIN_IDLE: Duration = Duration::from_secs(300);
+const MIN_IDLE: Duration = Duration::from_mins(5);
 
 /// Makes verified copies in memory.
 #[derive(Debug)]

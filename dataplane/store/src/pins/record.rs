@@ -63,7 +63,7 @@ impl PinRecord {
 
     pub fn encode(&self) -> Vec<u8> {
         let claims = Vec::from_iter(self.claims.iter().filter(|claim| is_of_user(&claim.owner)));
-        let claims = postcard::to_stdvec(&claims).expect("plain data");
+        let claims = postcard::to_vec(&claims).expect("plain data");
         [&[self.classes()][..], &self.since_ms.to_le_bytes(), &claims].concat()
     }
 

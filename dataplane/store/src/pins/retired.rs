@@ -35,7 +35,7 @@ struct Retired {
 
 impl Retired {
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data")
+        postcard::to_vec(self).expect("plain data")
     }
 }
 

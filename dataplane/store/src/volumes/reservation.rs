@@ -35,7 +35,7 @@ impl Reservation {
     /// Records that `bytes` were written, and returns how many of them were reserved.
     pub fn record_written(&self, bytes: u64) -> u64 {
         let before =
-            self.unwritten.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
+            self.unwritten.try_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
         let deducted = before.unwrap_or(0).min(bytes);
         self.volume.space.unwritten_bytes.fetch_sub(deducted, Relaxed);
         deducted
@@ -61,7 +61,7 @@ impl Reservation {
     /// Releases `bytes` that were written.
     pub fn uncount(&self, bytes: u64) {
         let before =
-            self.bytes.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
+            self.bytes.try_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
         self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
     }
 

@@ -25,7 +25,7 @@ pub(crate) const HOME: u8 = 0;
 /// The number of the memory volume: the highest that the index can record.
 pub(crate) const MEMORY: u8 = 127;
 /// Time for which new content avoids a volume after a write error.
-const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(600);
+const WRITE_ERROR_BACKOFF: Duration = Duration::from_mins(10);
 /// Delay before a failed health check is repeated.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of leftovers per volume. The next start deletes any others.

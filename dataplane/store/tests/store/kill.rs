@@ -25,7 +25,7 @@ fn victim() {
     let (store, _) = open_as_victim(dir.as_ref());
     let _threads = store.start_maintenance(None, |_, _| {}).expect("threads");
     print_report("open");
-    for step in 0.. {
+    for step in 0..u64::MAX {
         let seed = round * 1000 + step;
         print_report(&format!("put {}", put_tree(&store, seed).blob.to_hex()));
         let content = noise((2 << 20) + 5, seed + 500);

@@ -24,7 +24,7 @@ const VOTER_DELAY: Duration = Duration::from_secs(30);
 const COPY_DELAY: Duration = Duration::from_secs(20);
 /// The time in which each node applies its rules.
 const RULE_DELAY: Duration = Duration::from_secs(35);
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 impl<W: World> Run<'_, W> {
     /// Performs an operation, and returns whether it was possible.

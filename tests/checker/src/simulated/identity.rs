@@ -40,12 +40,12 @@ pub fn create_cluster(paths: &Paths) -> Result<()> {
 
 pub async fn join(paths: &Paths, sponsor: &Sessions, token: &Token) -> Result<()> {
     let request = velo_authority::create_csr(&create_key(&paths.node_key())?.serialize_pem())?;
-    let request = postcard::to_stdvec(&JoinRequest { version: JOIN_VERSION, secret: token.secret, request })?;
+    let request = postcard::to_vec(&JoinRequest { version: JOIN_VERSION, secret: token.secret, request })?;
     let reply = sponsor.deliver(Caller::Unauthenticated(sponsor.address), request).await?;
     let joined: Joined = postcard::from_bytes(&reply)?;
     fs::write(paths.node_certificate(), velo_authority::pem(&joined.certificate))?;
     fs::write(paths.ca_certificate(), velo_authority::pem(&joined.authority))?;
-    fs::write(paths.identity_dir().join(SEEDS_FILE), postcard::to_stdvec(&joined.members)?)?;
+    fs::write(paths.identity_dir().join(SEEDS_FILE), postcard::to_vec(&joined.members)?)?;
     fs::write(paths.join_addresses(), format!("{}\n", sponsor.address))?;
     Ok(())
 }

@@ -8,8 +8,9 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
-    BackgroundSession, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo, LockOwner,
-    OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, Request, WriteFlags,
+    BackgroundSession, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, Generation,
+    INodeNo, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, Request,
+    WriteFlags,
 };
 use parking_lot::Mutex;
 
@@ -19,7 +20,7 @@ use super::record::{Write, append_flush, append_write};
 /// The name of the file.
 pub const FILE: &str = "disk";
 const INODE: INodeNo = INodeNo(2);
-const VALID: Duration = Duration::from_secs(3600);
+const VALID: Duration = Duration::from_hours(1);
 
 struct Recorder(Mutex<(Image, File)>);
 
@@ -117,10 +118,11 @@ impl Filesystem for Recorder {
         _: FileHandle,
         offset: u64,
         len: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let zeroes = mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) != 0;
+        let zeroes =
+            mode.intersects(FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_ZERO_RANGE);
         match if zeroes { self.record_write(offset, &vec![0; len as usize]) } else { Ok(()) } {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),

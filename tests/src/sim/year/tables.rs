@@ -33,7 +33,7 @@ pub(super) struct Tables {
 }
 
 fn encode(signed: &Signed) -> Vec<u8> {
-    postcard::to_stdvec(signed).expect("plain data")
+    postcard::to_vec(signed).expect("plain data")
 }
 
 fn account(measured: bool, account: Account) -> Account {

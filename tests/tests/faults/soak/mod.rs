@@ -33,7 +33,7 @@ use self::usage::Usage;
 use self::world::{NODES, World};
 
 /// The longest time between two checkpoints.
-const ROUND: Duration = Duration::from_secs(600);
+const ROUND: Duration = Duration::from_mins(10);
 /// The number of clients that work at the same time, besides the one that pushes.
 const CLIENTS: usize = 2;
 /// The pause of a client between two operations. It keeps the load below a quarter of one core.

@@ -54,8 +54,8 @@ fn half(content: &[u8]) -> Outboard {
         builder.set(index, chaining_value(index, &content[range.start as usize..range.end as usize]));
     }
     let whole = builder.finish();
-    let pairs = whole.values().chunks_exact(2);
-    let merged = pairs.map(|pair| merge_subtrees_non_root(&pair[0], &pair[1], Mode::Hash)).collect();
+    let pairs = whole.values().as_chunks::<2>().0.iter();
+    let merged = pairs.map(|[left, right]| merge_subtrees_non_root(left, right, Mode::Hash)).collect();
     Outboard::from_values(whole.id(), whole.size_bytes() / 2, merged).expect("it merges to the root")
 }
 

@@ -28,7 +28,7 @@ use velo_socket::Priority;
 use crate::environments::NodeCluster;
 
 /// The time for which a read of a tenant waits for its content.
-const READ_TIMEOUT: Duration = Duration::from_secs(300);
+const READ_TIMEOUT: Duration = Duration::from_mins(5);
 const MOUNT_DIR: &str = "content";
 /// The file system type of overlayfs in `statfs`.
 const OVERLAYFS: u32 = 0x794C_7630;

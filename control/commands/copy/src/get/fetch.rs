@@ -16,7 +16,7 @@ use velo_socket::{Client, JobState, JobStatus, TransferCounter};
 use crate::room;
 
 /// Interval between keep-alive requests for a job.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(300);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Network statistics of a command.
 #[derive(Debug, Clone, Default, serde::Serialize)]

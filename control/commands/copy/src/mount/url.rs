@@ -33,7 +33,7 @@ const PLAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between looks at the wall clock, which also runs while a host is suspended.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum and maximum delay before a failed download is repeated.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_mins(10)];
 
 /// A running import on demand.
 #[derive(Debug)]

@@ -159,7 +159,7 @@ impl Export {
                 if Some(read_be_u32(payload)) != context {
                     return Ok(());
                 }
-                for extent in payload[4..].chunks_exact(8) {
+                for extent in payload[4..].as_chunks::<8>().0 {
                     let end = size_bytes.min(at + u64::from(read_be_u32(extent)));
                     if read_be_u32(&extent[4..]) & flag != 0 {
                         match ranges.last_mut().filter(|last| last.end == at) {

@@ -10,7 +10,7 @@ use crate::events::{self, Severity};
 use crate::resource::{Condition, Content, Status};
 
 /// Interval at which the event of a lasting failure is repeated. Kubernetes deletes it after an hour.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(900);
+const REPEAT_INTERVAL: Duration = Duration::from_mins(15);
 const MAX_MESSAGE_CHARS: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,7 +22,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(
 /// Time for which the other hosts may finish their downloads after the first. They then fetch by the id.
 const STRAGGLER_TIME: Duration = Duration::from_secs(30);
 /// Time without a complete copy after which the source is read again. It outlasts a restart of the hosts' nodes.
-const LOST_TIME: Duration = Duration::from_secs(300);
+const LOST_TIME: Duration = Duration::from_mins(5);
 const MIN_REFRESH: Duration = Duration::from_secs(60);
 
 /// Removes a name, if it exists.

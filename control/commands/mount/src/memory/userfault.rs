@@ -79,7 +79,12 @@ impl Userfault {
     pub(crate) fn read_events(&self) -> io::Result<Vec<Event>> {
         let mut buffer = [0; MESSAGE_BYTES * MESSAGES_PER_READ];
         match (&self.0).read(&mut buffer) {
-            Ok(read) => Ok(buffer[..read].chunks_exact(MESSAGE_BYTES).filter_map(parse_event).collect()),
+            Ok(read) => Ok(buffer[..read]
+                .as_chunks::<MESSAGE_BYTES>()
+                .0
+                .iter()
+                .filter_map(|message| parse_event(message))
+                .collect()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Vec::new()),
             Err(error) => Err(error),
         }

@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn the_encoding_is_stable() {
-        let bytes = postcard::to_stdvec(&token(&[(Right::Write, "t/")])).expect("plain data");
+        let bytes = postcard::to_vec(&token(&[(Right::Write, "t/")])).expect("plain data");
         assert_eq!(
             (&bytes[..13], bytes.len()),
             (&b"\x01a\x01\x02\x02t/\x01b\x00\x01\x02\x00"[..], 13 + 32 + 20)

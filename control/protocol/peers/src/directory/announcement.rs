@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn the_encoding_is_stable() {
         let key = Key::of(&BlobId::of(b"x"));
-        let bytes = postcard::to_stdvec(&announcement(vec![key], vec![])).expect("plain data");
+        let bytes = postcard::to_vec(&announcement(vec![key], vec![])).expect("plain data");
         assert_eq!(
             hex::encode(bytes),
             format!("0101010101010101ac0201{}00", &BlobId::of(b"x").to_hex()[..12])
@@ -89,7 +89,7 @@ mod tests {
             garbage in proptest::collection::vec(any::<u8>(), 0..200),
         ) {
             let written = announcement(holds.into_iter().map(Key).collect(), dropped.into_iter().map(Key).collect());
-            let bytes = postcard::to_stdvec(&written).expect("plain data");
+            let bytes = postcard::to_vec(&written).expect("plain data");
             prop_assert_eq!(postcard::from_bytes::<Announcement>(&bytes).ok(), Some(written));
             prop_assert!(postcard::from_bytes::<Announcement>(&bytes[..bytes.len() - 1]).is_err());
             let _ = postcard::from_bytes::<Announcement>(&garbage);

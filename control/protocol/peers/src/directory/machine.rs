@@ -20,9 +20,9 @@ use crate::refs::CLOCK_SKEW_MS;
 use crate::signed::{self, Signed};
 
 /// Interval at which all content is announced again.
-pub const RENEW_INTERVAL: Duration = Duration::from_secs(30 * 60);
+pub const RENEW_INTERVAL: Duration = Duration::from_mins(30);
 /// Lifetime of an index entry.
-pub const LEASE: Duration = Duration::from_secs(95 * 60);
+pub const LEASE: Duration = Duration::from_mins(95);
 /// Time for which a requester counts as fetching an id.
 const PULL_LEASE: Duration = Duration::from_secs(30);
 /// Time for which membership changes are batched.

@@ -20,7 +20,7 @@ const MAX_ALL_PULLS: usize = 256 << 10;
 /// Rate-limit tokens charged for verifying an announcement. Each id costs one more.
 const ANNOUNCEMENT_COST: u64 = 32;
 /// Time in which a member's token bucket refills completely.
-const REFILL_PERIOD: Duration = Duration::from_secs(600);
+const REFILL_PERIOD: Duration = Duration::from_mins(10);
 /// Maximum delivery delay of an announcement. Its request has timed out by then.
 const MAX_DELAY: Duration = Duration::from_secs(30);
 

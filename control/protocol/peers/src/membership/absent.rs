@@ -20,7 +20,7 @@ use velo_order::Order as _;
 use super::RosterEntry;
 
 /// Minimum retention of an absent member's record, unless the table is full.
-pub const RECORD_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
+pub const RECORD_LIFETIME: Duration = Duration::from_hours(90 * 24);
 /// Number of records of long absent members that are kept unconditionally.
 pub const KEPT_ABSENT: usize = 500;
 

@@ -137,7 +137,7 @@ impl Admission {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DecodeError {
     #[error(transparent)]
-    Format(#[from] postcard::Error),
+    Format(#[from] <PostcardCodec as Codec<Peer>>::Error),
     #[error("claimed sender {} differs from the authenticated sender", .0.short())]
     Sender(NodeId),
     #[error("member limit reached: cannot admit {}", .0.short())]

@@ -44,7 +44,7 @@ impl Echo {
     /// Encodes a datagram of at least `min_bytes`. Returns `None` without a key.
     pub fn seal(&self, keyring: &Keyring, min_bytes: usize) -> Option<Vec<u8>> {
         let key = keyring.current()?;
-        let mut body = postcard::to_stdvec(self).ok()?;
+        let mut body = postcard::to_vec(self).ok()?;
         body.resize(body.len().max(min_bytes.saturating_sub(HEADER_BYTES)), 0);
         Some([&MAGIC[..], &key.epoch.to_le_bytes(), authenticate(key, &body).as_bytes(), &body].concat())
     }

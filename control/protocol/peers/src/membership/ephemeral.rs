@@ -12,7 +12,7 @@ use velo_object::NodeId;
 use super::{PeerState, Role, RosterEntry};
 
 /// The time for which the record of a short-lived member outlasts it.
-pub const EPHEMERAL_LIFETIME: Duration = Duration::from_secs(600);
+pub const EPHEMERAL_LIFETIME: Duration = Duration::from_mins(10);
 
 /// The short-lived members that have gone.
 #[derive(Debug, Default)]

@@ -150,7 +150,7 @@ impl BroadcastHandler<Peer> for BroadcastReceiver {
     type Error = Refused;
 
     fn receive_item(&mut self, data: &[u8], sender: Option<&Peer>) -> Result<Option<Key>, Refused> {
-        let item: Item = postcard::from_bytes(data).map_err(|error| Refused(error.to_string()))?;
+        let item: Item = postcard::from_bytes(data).map_err(|_| Refused("invalid encoding".to_owned()))?;
         let mut newest = self.newest.lock();
         let refused = |error: SignatureError| Refused(error.to_string());
         // Each item arrives many times, so its signature is verified only if it is new.
@@ -209,7 +209,7 @@ fn foca_config() -> foca::Config {
         num_indirect_probes: non_zero(3),
         max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: SUSPICION_TIME,
-        remove_down_after: Some(Duration::from_secs(3600)),
+        remove_down_after: Some(Duration::from_hours(1)),
         max_packet_size: non_zero(MAX_PACKET_BYTES),
         notify_down_members: true,
         periodic_announce: periodic(30_000, 1),
@@ -388,7 +388,7 @@ impl Machine {
     }
 
     fn broadcast(&mut self, now: Instant, item: &Item) {
-        let data = postcard::to_stdvec(item).unwrap_or_default();
+        let data = postcard::to_vec(item).unwrap_or_default();
         self.run_foca(now, "broadcasting", |foca, _| foca.add_broadcast(&data).map(drop));
     }
 

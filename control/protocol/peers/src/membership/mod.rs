@@ -39,7 +39,7 @@ pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer}
 pub use tenure::{Absences, Tenure};
 
 /// Validity period of a member's certificate.
-pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const CERTIFICATE_LIFETIME: Duration = Duration::from_hours(30 * 24);
 
 /// Another process with this node's identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

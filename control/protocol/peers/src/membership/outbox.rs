@@ -12,7 +12,7 @@ use super::network::MAX_BATCH;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF_ALIVE: Duration = Duration::from_secs(30);
-const MAX_BACKOFF_LOST: Duration = Duration::from_secs(600);
+const MAX_BACKOFF_LOST: Duration = Duration::from_mins(10);
 
 /// The roster's view of the recipient of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

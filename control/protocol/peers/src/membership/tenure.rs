@@ -109,7 +109,7 @@ mod tests {
     use super::*;
     use crate::signed::tests::signer;
 
-    const DELAY: Duration = Duration::from_secs(300);
+    const DELAY: Duration = Duration::from_mins(5);
     const DAY_MS: u64 = 86_400_000;
 
     fn entry(role: Role, is_leaving: bool, liveness: Liveness) -> RosterEntry {

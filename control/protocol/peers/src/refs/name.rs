@@ -132,7 +132,7 @@ mod tests {
         ] {
             assert!(bad.parse::<RefName>().is_err(), "{bad:?}");
         }
-        let bytes = postcard::to_stdvec("../x").expect("a string");
+        let bytes = postcard::to_vec("../x").expect("a string");
         assert!(postcard::from_bytes::<RefName>(&bytes).is_err(), "deserialisation validates the name");
     }
 }

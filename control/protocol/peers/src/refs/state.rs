@@ -153,13 +153,13 @@ impl RefState {
             return bytes;
         }
         bytes.extend_from_slice(LINEAGE_MARKER);
-        postcard::to_io(&self.signed_lineage(), bytes).expect("plain data")
+        postcard::serialize_with_flavor(&self.signed_lineage(), bytes).expect("plain data")
     }
 
     /// Encodes the state for the metadata database.
     pub fn encode(&self) -> Vec<u8> {
         let stored = Stored { signed: self.current.signed.clone(), lost: self.lost.clone() };
-        self.append_lineage(postcard::to_stdvec(&stored).expect("plain data"))
+        self.append_lineage(postcard::to_vec(&stored).expect("plain data"))
     }
 
     /// Decodes stored values. A value's flag is true if its signatures are already verified; the remaining
@@ -170,16 +170,16 @@ impl RefState {
     pub fn decode_all(values: &[(&[u8], bool)], cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
         let mut signed = Vec::with_capacity(values.len());
         let decode = |&(bytes, is_verified): &(&[u8], bool)| {
-            let (stored, rest) = postcard::take_from_bytes::<Stored>(bytes)?;
+            let (stored, rest) = postcard::take_from_bytes::<Stored>(bytes).ok()?;
             let lineage: Option<Lineage<Signed>> =
-                rest.strip_prefix(LINEAGE_MARKER).map(postcard::from_bytes).transpose()?;
+                rest.strip_prefix(LINEAGE_MARKER).map(postcard::from_bytes).transpose().ok()?;
             signed.push((stored.signed, is_verified));
-            Ok((stored.lost, lineage.unwrap_or_default(), is_verified))
+            Some((stored.lost, lineage.unwrap_or_default(), is_verified))
         };
-        let decoded: Vec<postcard::Result<_>> = values.iter().map(decode).collect();
+        let decoded: Vec<Option<_>> = values.iter().map(decode).collect();
         let mut records = signed::open_unless_verified(signed).into_iter();
         let states = decoded.into_iter().map(|decoded| {
-            let (lost, lineage, is_verified) = decoded.map_err(|error| error.to_string())?;
+            let (lost, lineage, is_verified) = decoded.ok_or("invalid encoding")?;
             let record = records.next().ok_or_else(|| "a record is missing".to_owned())?;
             let (record, signed) = record.map_err(|error| error.to_string())?;
             let current = CheckedRef::from_verified(record, signed, cluster)?;

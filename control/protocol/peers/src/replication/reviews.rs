@@ -19,7 +19,7 @@ use crate::membership::Tenure;
 /// Interval between counts if no work is pending.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between searches for an earlier version that no member has.
-const LOST_INTERVAL: Duration = Duration::from_secs(600);
+const LOST_INTERVAL: Duration = Duration::from_mins(10);
 /// Time within which the members of a zone are seen again after its outage.
 const RETURN_TIME: Duration = Duration::from_secs(15);
 /// The first and the longest interval while copies are being made.

@@ -215,6 +215,6 @@ mod tests {
     fn the_encoding_is_stable() {
         let key: RefName = "models/1".parse().expect("a name");
         let record = Record { cluster: [0; 32], key, version: 5, value: Some(Targets::All) };
-        assert_eq!(postcard::to_stdvec(&record).expect("plain data")[32..], *b"\x08models/1\x05\x01\x00");
+        assert_eq!(postcard::to_vec(&record).expect("plain data")[32..], *b"\x08models/1\x05\x01\x00");
     }
 }

@@ -87,7 +87,7 @@ pub struct Replicas {
 impl Replicas {
     /// Returns the id by which a [`Term`](super::Term) refers to them.
     pub fn id(&self) -> ReplicasId {
-        let encoded = postcard::to_stdvec(self).expect("plain data");
+        let encoded = postcard::to_vec(self).expect("plain data");
         *blake3::hash(&encoded).as_bytes().first_chunk().expect("16 of 32 bytes")
     }
 
@@ -163,6 +163,6 @@ mod tests {
     #[test]
     fn the_encoding_is_stable() {
         let replicas = Replicas::from(revised(&ReplicaSet::default(), "a"));
-        assert_eq!(postcard::to_stdvec(&replicas), Ok([&b"\x01\x01a\x01"[..], &[0; 32], b"\x00"].concat()));
+        assert_eq!(postcard::to_vec(&replicas), Ok([&b"\x01\x01a\x01"[..], &[0; 32], b"\x00"].concat()));
     }
 }

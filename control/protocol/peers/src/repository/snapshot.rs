@@ -57,7 +57,7 @@ impl Statement for Snapshot {
 impl Snapshot {
     /// Encodes the snapshot.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data")
+        postcard::to_vec(self).expect("plain data")
     }
 
     /// Decodes and validates a snapshot.

@@ -160,7 +160,7 @@ impl Statement for Update {
 impl Update {
     /// Encodes the update.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data")
+        postcard::to_vec(self).expect("plain data")
     }
 
     /// Decodes and validates an update.

@@ -202,7 +202,7 @@ impl Order {
 
     /// Divides the order into records.
     pub fn split(&self, number: u64) -> Vec<(PartKey, OrderPart)> {
-        let bytes = postcard::to_stdvec(self).expect("plain data");
+        let bytes = postcard::to_vec(self).expect("plain data");
         let count = u16::try_from(bytes.len().div_ceil(PART_BYTES)).unwrap_or(u16::MAX);
         let part = |(index, bytes): (u16, &[u8])| {
             (PartKey { number, index }, OrderPart { count, bytes: bytes.to_vec() })
@@ -428,7 +428,7 @@ mod tests {
         let [part] = &order.split(7)[..] else { panic!("a small order has one record") };
         // The key, the number of parts, and the length of this one.
         let header = b"\x07\x00\x01\xdd\x01";
-        assert_eq!(postcard::to_stdvec(part).expect("plain data"), [header, &golden[..]].concat());
+        assert_eq!(postcard::to_vec(part).expect("plain data"), [header, &golden[..]].concat());
         assert_eq!(postcard::from_bytes(&golden), Ok(order));
     }
 

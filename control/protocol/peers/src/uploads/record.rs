@@ -138,7 +138,7 @@ pub struct Record {
 impl Record {
     /// Encodes the record for the metadata database.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data")
+        postcard::to_vec(self).expect("plain data")
     }
 
     /// Returns whether a received record is within all limits, and can be superseded and published.

@@ -196,7 +196,7 @@ impl Authors {
             let state = &mut *self.state.lock();
             let change = |name: RefName| {
                 let value =
-                    state.authors.get(&name).and_then(|authors| postcard::to_stdvec(&(&name, authors)).ok());
+                    state.authors.get(&name).and_then(|authors| postcard::to_vec(&(&name, authors)).ok());
                 (String::from(name).into_bytes(), value)
             };
             let changes = std::mem::take(&mut state.unsaved).into_iter().map(change).collect();

@@ -14,9 +14,9 @@ use velo_peers::access::Trust;
 use velo_runtime::bounded::BoundedCache;
 
 /// The age at which keys are fetched again, so that a withdrawn one stops working.
-const REFRESH_AGE: Duration = Duration::from_secs(300);
+const REFRESH_AGE: Duration = Duration::from_mins(5);
 /// The age up to which keys are used while their issuer is down.
-const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+const MAX_AGE: Duration = Duration::from_hours(24);
 /// The pause between two fetches. Any caller can present an unknown key.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(5);

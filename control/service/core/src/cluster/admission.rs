@@ -25,7 +25,7 @@ use crate::audit::{Audit, Event, Kind};
 use crate::cluster::Cluster;
 use crate::peers::CALL_TIMEOUT;
 
-const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
+const MAX_TOKEN_LIFETIME: Duration = Duration::from_hours(366 * 24);
 /// Interval of the renewal check. One long sleep would miss the weeks for which a machine was suspended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a failed renewal, and the shorter delay without a valid certificate.
@@ -164,10 +164,11 @@ impl Admission {
         if !is_join {
             return Ok(response);
         }
-        let mut joined: Joined = postcard::from_bytes(&response).map_err(Failure::other)?;
+        let mut joined: Joined = postcard::from_bytes(&response)
+            .map_err(|_| Failure::other("the response to the join is malformed"))?;
         joined.members =
             self.seeds_for(velo_authority::public_key(&joined.certificate).map_err(Failure::other)?);
-        postcard::to_stdvec(&joined).map_err(Failure::other)
+        postcard::to_vec(&joined).map_err(Failure::other)
     }
 
     /// Asks holders of the authority one after the other, because each may have a share of the token and would spend
@@ -245,7 +246,7 @@ impl Admission {
         let (node, joined) = joined?;
         self.cluster.peers.metrics.joins.inc();
         tracing::info!(node = %node.short(), %address, "a node has joined");
-        postcard::to_stdvec(&joined).map_err(Failure::other)
+        postcard::to_vec(&joined).map_err(Failure::other)
     }
 
     fn admit(&self, request: &JoinRequest) -> Result<(NodeId, Joined), AuthorityError> {
@@ -410,9 +411,9 @@ impl Admission {
         let to_message = |error: AuthorityError| error.to_string();
         let renewal =
             Renewal { csr: request, certificate: own_certificate(&self.cluster.paths).map_err(to_message)? };
-        let request = postcard::to_stdvec(&renewal).map_err(|error| error.to_string())?;
+        let request = postcard::to_vec(&renewal).map_err(|error| error.to_string())?;
         let request = JoinRequest { version: RENEWAL_VERSION, secret: [0; 16], request };
-        let payload = postcard::to_stdvec(&request).map_err(|error| error.to_string())?;
+        let payload = postcard::to_vec(&request).map_err(|error| error.to_string())?;
         // Right after the start, velod may not have the member list yet.
         self.cluster.velod.set_members(self.cluster.members()).await.map_err(|error| error.to_string())?;
         let response = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;

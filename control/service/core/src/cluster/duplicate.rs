@@ -17,7 +17,7 @@ use crate::velod::Velod;
 /// Key in [`CLUSTER`]: the gossip address of the process to which this node yielded.
 const YIELDED_TO_KEY: &[u8] = b"gave-way";
 /// Time for which a duplicate is reported after it was last seen.
-const REPORT_DURATION: Duration = Duration::from_secs(900);
+const REPORT_DURATION: Duration = Duration::from_mins(15);
 
 /// The known processes that share this node's identity.
 pub struct DuplicateMonitor {

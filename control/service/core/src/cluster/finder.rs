@@ -83,7 +83,7 @@ fn random() -> Result<[u8; 16], getrandom::Error> {
 }
 
 fn encode_datagram(statement: &Signed) -> Vec<u8> {
-    postcard::to_extend(statement, MAGIC.to_vec()).expect("plain data")
+    postcard::serialize_with_flavor(statement, MAGIC.to_vec()).expect("plain data")
 }
 
 impl DuplicateProber {

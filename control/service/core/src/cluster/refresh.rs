@@ -78,7 +78,7 @@ impl Cluster {
                 absences.departed()
             };
             if departed != stored {
-                let value = postcard::to_stdvec(&departed).expect("plain data");
+                let value = postcard::to_vec(&departed).expect("plain data");
                 match self.velod.metadata_put(CLUSTER, DEPARTED, Some(value)).await {
                     Ok(()) => stored = departed,
                     Err(error) => tracing::debug!(%error, "cannot save the departed members; retrying"),

@@ -202,9 +202,7 @@ impl Cluster {
             let epoch = velo_authority::next_epoch(None, now_ms());
             let key = authority.gossip_key(epoch, &revocations.nodes(), revocations.serial());
             let key = authority.signer().sign(&key);
-            velod
-                .metadata_put(CLUSTER, GOSSIP_KEY, Some(postcard::to_stdvec(&key).unwrap_or_default()))
-                .await?;
+            velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(postcard::to_vec(&key).unwrap_or_default())).await?;
             keyring.merge(&key, &id, authority_key, revocations.serial(), now_ms());
         }
         let is_leaving = velod.metadata_get(CLUSTER, LEAVING).await?.is_some_and(|cluster| cluster == id);
@@ -536,7 +534,7 @@ impl Cluster {
     }
 
     pub(crate) async fn store_member(&self, member: &CheckedMember) {
-        let value = self.mac_key.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+        let value = self.mac_key.append(MEMBERS, postcard::to_vec(&member.signed).unwrap_or_default());
         // A failure is harmless: stored records only seed the next start.
         if let Err(error) = self.velod.metadata_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
             tracing::debug!(%error, "cannot save a member's record");

@@ -13,7 +13,7 @@ use crate::velod::{Velod, VelodError};
 /// (little-endian).
 const TIMESTAMP_KEY: &[u8] = b"stamp";
 /// Interval at which the timestamp is saved.
-pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Returns and stores the timestamp of this start, which also exceeds `known_ms`.
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {

@@ -88,7 +88,7 @@ impl Cluster {
             gossip.mark_verified(others.iter().map(|member| member.node()).collect());
         }
         let entry = |member: &&CheckedMember| {
-            let value = self.mac_key.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+            let value = self.mac_key.append(MEMBERS, postcard::to_vec(&member.signed).unwrap_or_default());
             (member.node().as_bytes().to_vec(), Some(value))
         };
         let entries = others.iter().map(entry).collect();
@@ -171,7 +171,7 @@ impl Cluster {
             return Ok(false);
         }
         // Store first: after a failure, the key must still count as new when it arrives again.
-        let value = postcard::to_stdvec(signed).map_err(|error| error.to_string())?;
+        let value = postcard::to_vec(signed).map_err(|error| error.to_string())?;
         let stored = self.velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
         stored.map_err(|error| error.to_string())?;
         let is_new = self.keyring.lock().merge(signed, &self.id, authority, serial, now_ms());

@@ -60,7 +60,8 @@ impl Adoptions {
         if self.cluster.drained.load(Ordering::Relaxed) {
             return Err(Failure::unavailable("it is drained"));
         }
-        let owners: Vec<Owner> = postcard::from_bytes(&encoded).map_err(Failure::invalid)?;
+        let owners: Vec<Owner> = postcard::from_bytes(&encoded)
+            .map_err(|_| Failure::invalid("the list of owners is malformed"))?;
         let this = Arc::clone(self);
         let adopt = async move { this.adopt(from, id, &owners).await };
         Ok(self.running.poll(((from, id), encoded), RESPONSE_TIME, adopt).await.transpose()?.is_some())

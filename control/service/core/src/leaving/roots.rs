@@ -246,7 +246,7 @@ impl RootHandover {
         let earlier = self.successor_of(id);
         nodes.order_by_key(|node| Some(*node) != earlier);
         let ask = |node| {
-            let owners = postcard::to_stdvec(&owners).expect("plain data");
+            let owners = postcard::to_vec(&owners).expect("plain data");
             successors.ask(node, PeerRequest::Leaving(LeavingRequest::Root { id, owners }))
         };
         let node = Successors::first(nodes, ask).await?;

@@ -78,7 +78,7 @@ impl Fence {
                 refs.check_change(change)?;
                 refs.successor(name, change.id, now_ms(), branch(), |record| host.sign(record))?
             };
-            let value = STANDARD.encode(postcard::to_stdvec(&state.to_signed()).expect("plain data"));
+            let value = STANDARD.encode(postcard::to_vec(&state.to_signed()).expect("plain data"));
             let transaction = json!({
                 "compare": [{ "key": key, "target": "MOD", "mod_revision": revision }],
                 "success": [{ "requestPut": { "key": key, "value": value } }],

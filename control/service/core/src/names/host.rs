@@ -60,8 +60,8 @@ impl NodeHost {
         let stored = self.peers.velod.metadata_get(CLUSTER, VOTER_STATE).await?;
         let state = stored.and_then(|bytes| postcard::from_bytes(bytes.strip_prefix(&self.cluster.id)?).ok());
         let decode = |(_, bytes): &(Vec<u8>, Vec<u8>)| {
-            let proposal =
-                postcard::from_bytes::<Proposal<SignedState>>(bytes).map_err(|error| error.to_string());
+            let proposal = postcard::from_bytes::<Proposal<SignedState>>(bytes)
+                .map_err(|_| "invalid encoding".to_owned());
             let proposal = proposal.and_then(|proposal| proposal.check(&self.cluster.id, now_ms()));
             proposal.inspect_err(|error| tracing::warn!(error, "skipped a stored proposal")).ok()
         };
@@ -192,7 +192,8 @@ impl Host for NodeHost {
         let removals = |names: &[RefName]| names.iter().map(|name| (key(name), None)).collect();
         let (table, entries) = match update {
             Update::Voter(state) => {
-                let value = postcard::to_io(state, self.cluster.id.to_vec()).expect("plain data");
+                let value =
+                    postcard::serialize_with_flavor(state, self.cluster.id.to_vec()).expect("plain data");
                 (CLUSTER, vec![(VOTER_STATE.to_vec(), Some(value))])
             }
             Update::States(states) => {
@@ -201,7 +202,7 @@ impl Host for NodeHost {
             }
             Update::Proposals(proposals) => {
                 let entry = |proposal: &Proposal| {
-                    let value = postcard::to_stdvec(&proposal.to_signed()).expect("plain data");
+                    let value = postcard::to_vec(&proposal.to_signed()).expect("plain data");
                     (key(proposal.state.name()), Some(value))
                 };
                 (PROPOSALS, proposals.iter().map(entry).collect())

@@ -15,7 +15,7 @@ use crate::velod::{VelodError, store_available_bytes};
 /// Interval between checks for incomplete pins.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum backoff. It doubles up to this while the number of incomplete pins stays the same.
-const MAX_BACKOFF: Duration = Duration::from_secs(600);
+const MAX_BACKOFF: Duration = Duration::from_mins(10);
 /// Maximum backoff after a member joined or free space grew. In a large cluster that happens constantly.
 const BACKOFF_AFTER_CHANGE: Duration = Duration::from_secs(60);
 /// Concurrent fetches, so that unavailable content does not delay the rest.

@@ -112,7 +112,7 @@ impl Ages {
                     || earlier.is_some_and(|earlier| earlier.was_written),
             };
             self.sightings.lock().insert(key.clone(), sighting);
-            records.push((database_key(key), postcard::to_stdvec(&(key, sighting)).expect("plain data")));
+            records.push((database_key(key), postcard::to_vec(&(key, sighting)).expect("plain data")));
         }
         for batch in records.chunks(BATCH_RECORDS) {
             self.velod.metadata_put_many(TABLE, batch.to_vec()).await?;

@@ -38,7 +38,7 @@ const SHORTAGE_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_PER_NAME: Duration = Duration::from_millis(10);
 /// Time for which content that was found in the origin is assumed to stay there.
-const ORIGIN_INTERVAL: Duration = Duration::from_secs(3600);
+const ORIGIN_INTERVAL: Duration = Duration::from_hours(1);
 const CONCURRENT_REPORTS: usize = 32;
 
 /// The last copies on this node.

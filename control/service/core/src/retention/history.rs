@@ -375,7 +375,7 @@ impl History {
             versions.insert(value.version, value.clone());
             changes.insert(
                 key(name, value.version),
-                Some(postcard::to_stdvec(&(name, value)).expect("plain data")),
+                Some(postcard::to_vec(&(name, value)).expect("plain data")),
             );
         }
         let results = self.velod.metadata_put_all(TABLE, changes.into_iter().collect()).await;

@@ -25,7 +25,7 @@ use crate::peers::PUSH_TIMEOUT;
 use crate::transfers::Transfers;
 
 /// The interval at which one member looks for content that the stores have evicted.
-const INTERVAL: Duration = Duration::from_secs(600);
+const INTERVAL: Duration = Duration::from_mins(10);
 /// The time for which a command waits.
 const COMMAND_TIME: Duration = Duration::from_secs(5);
 /// The number of members that are asked at a time. Later ones are not asked for what earlier ones have.

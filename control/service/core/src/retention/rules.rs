@@ -34,11 +34,11 @@ const RULE_INTERVAL: Duration = Duration::from_secs(30);
 /// The same after a pass that has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the archive of versions is compared with the store.
-const ARCHIVE_INTERVAL: Duration = Duration::from_secs(3600);
+const ARCHIVE_INTERVAL: Duration = Duration::from_hours(1);
 /// The pause after a pass, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 4;
 /// Time for which an old version stays after it was put again. It is probably about to become the next version.
-const NAMING_GRACE: Duration = Duration::from_secs(3600);
+const NAMING_GRACE: Duration = Duration::from_hours(1);
 
 type Roots = HashMap<ObjectId, OwnedRoot>;
 

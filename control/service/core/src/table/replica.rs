@@ -85,7 +85,7 @@ impl Replica {
             let mut entries = Vec::new();
             for index in &selected {
                 let (key, signed) = batch.entry(*index);
-                let value = postcard::to_stdvec(signed).expect("plain data");
+                let value = postcard::to_vec(signed).expect("plain data");
                 entries.push((key, Some(this.cluster.mac_key.append(name, value))));
             }
             let writes = this.peers.velod.metadata_put_all(name, entries).await;

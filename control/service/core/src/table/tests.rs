@@ -58,7 +58,7 @@ async fn concurrent_writes_of_one_key_all_take_effect() {
 #[tokio::test]
 async fn records_of_release_0_15_0_load_and_expire() {
     let (mut nodes, _net) = cluster::<Core>(1, None).await;
-    let encode = |number, value| postcard::to_stdvec(&sign(&nodes[0], number, 1, value)).expect("plain data");
+    let encode = |number, value| postcard::to_vec(&sign(&nodes[0], number, 1, value)).expect("plain data");
     let mut damaged = encode(2, Some(Targets::All));
     *damaged.last_mut().expect("a signature") ^= 1;
     for (key, value) in

@@ -24,7 +24,7 @@ const ROOM_TTL: Duration = Duration::from_secs(1);
 /// Time between two attempts of a reader that lacks room.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest wait for room: while no byte reaches the store, and while other transfers make progress.
-const WAIT_LIMITS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(600)];
+const WAIT_LIMITS: [Duration; 2] = [Duration::from_secs(10), Duration::from_mins(10)];
 
 #[derive(Debug, Clone, Copy)]
 struct Shortage {

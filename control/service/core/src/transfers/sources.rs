@@ -29,7 +29,7 @@ use crate::peers::QUERY_TIMEOUT;
 use crate::velod::{Velod, VelodError};
 
 /// Time after the last query at which a waiting job is cancelled.
-pub(crate) const ABANDON_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(crate) const ABANDON_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Runs jobs that fetch their blobs unchanged from the tiers.
 pub(super) struct SourceFinder {

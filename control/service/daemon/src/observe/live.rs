@@ -39,7 +39,7 @@ const PROBLEM_WINDOW: Duration = Duration::from_secs(120);
 /// Time for which a node must be cut off before that is a problem.
 const ISOLATION_GRACE: Duration = Duration::from_secs(6);
 /// Time for which the stream shows a finished transfer.
-const FINISHED_VISIBLE: Duration = Duration::from_secs(300);
+const FINISHED_VISIBLE: Duration = Duration::from_mins(5);
 
 /// The sampler and its history.
 pub(crate) struct Live {

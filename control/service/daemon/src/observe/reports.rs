@@ -20,7 +20,7 @@ use crate::leaving::Leaving;
 /// Remaining validity below which automatic renewal has evidently failed.
 const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
 /// Time for which the failure of a task is reported.
-const FAILURE_REPORT_TIME: Duration = Duration::from_secs(3600);
+const FAILURE_REPORT_TIME: Duration = Duration::from_hours(1);
 
 /// Time for which a response of the mirror that may be old is reported.
 const OUTAGE_REPORT_TIME: Duration = Duration::from_secs(120);

@@ -42,9 +42,9 @@ use crate::services::Services;
 /// Maximum number of puts in progress. Each has a connection to velod.
 const MAX_SESSIONS: usize = 128;
 /// The time after which the files of an idle put become ordinary cache.
-const SESSION_LIFETIME: Duration = Duration::from_secs(600);
+const SESSION_LIFETIME: Duration = Duration::from_mins(10);
 /// The time after which an abandoned upload is deleted.
-const UPLOAD_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const UPLOAD_LIFETIME: Duration = Duration::from_hours(24);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of these intervals between two passes over the stored uploads.
 const INTERVALS_PER_SWEEP: u64 = 60;
@@ -106,7 +106,7 @@ pub(crate) async fn charge(
 }
 
 async fn expiry_loop(puts: Arc<Puts>) {
-    for round in 0u64.. {
+    for round in 0..u64::MAX {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
         puts.sessions.lock().retain(|_, session| {
             if Arc::strong_count(session) > 1 {

@@ -161,7 +161,7 @@ async fn joins_are_forwarded_to_a_holder() {
     let (nodes, _net) = cluster(2, None).await;
     let holder = &nodes[0].services;
     let member = &nodes[1].services;
-    let token = holder.admission.create_token(2, Duration::from_secs(3600)).expect("a token");
+    let token = holder.admission.create_token(2, Duration::from_hours(1)).expect("a token");
     let dir = tempfile::tempdir().expect("a directory");
     super::join(member, &dir, token.secret).await.expect("forwarded");
 }

@@ -85,8 +85,8 @@ async fn joining_requires_a_valid_token() {
         b"".to_vec(),
         b"hello".to_vec(),
         vec![0xff; 70_000],
-        postcard::to_stdvec(&garbage).expect("serialisable"),
-        postcard::to_stdvec(&JoinRequest { version: 9, ..garbage.clone() }).expect("serialisable"),
+        postcard::to_vec(&garbage).expect("serialisable"),
+        postcard::to_vec(&JoinRequest { version: 9, ..garbage.clone() }).expect("serialisable"),
         velo_peers::messages::encode(&PeerRequest::Have { ids: vec![], pulling: false }),
     ] {
         assert!(first.admission.handle_unauthenticated(address, &payload).await.is_err());

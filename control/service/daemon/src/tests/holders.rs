@@ -153,7 +153,7 @@ async fn a_large_token_survives_its_maker_and_admits_no_more_than_its_uses() {
     let admits = async |at: usize, secret| {
         join(&nodes[at].services, &tempfile::tempdir().unwrap(), secret).await.is_ok()
     };
-    let create = || nodes[0].services.admission.create_token(22, Duration::from_secs(600)).unwrap().secret;
+    let create = || nodes[0].services.admission.create_token(22, Duration::from_mins(10)).unwrap().secret;
     let spent = create();
     let surviving = create();
     nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");

@@ -66,7 +66,7 @@ async fn a_loop_that_panics_is_reported_and_resumes_its_work() {
     let renewed_ms = expires_ms() + 25 * DAY_MS;
     clock.ahead_ms.store(25 * DAY_MS, Relaxed);
     until("the certificate is renewed by the node's clock", || expires_ms() >= renewed_ms).await;
-    sleep(Duration::from_secs(3600)).await;
+    sleep(Duration::from_hours(1)).await;
     assert!(has_counted(1) && !is_reported());
 }
 
@@ -76,7 +76,7 @@ async fn a_loop_that_keeps_failing_or_cannot_restart_is_fatal() {
         let (node, clock) = node_with(loops).await;
         clock.panics.store(panics, Relaxed);
         let failure = node.supervisor.as_ref().expect("the node runs").fatal_failure();
-        let failure = tokio::time::timeout(Duration::from_secs(300), failure).await.expect("a fatal failure");
+        let failure = tokio::time::timeout(Duration::from_mins(5), failure).await.expect("a fatal failure");
         assert!(failure.name == loops[0] && failure.to_string().contains("the clock is broken"), "{failure}");
     }
 }

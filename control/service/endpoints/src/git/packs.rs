@@ -27,7 +27,7 @@ use super::process::{Invocation, Processes};
 use super::request::GitRequest;
 
 /// Time for which a response is kept after its last request.
-const LIFETIME: Duration = Duration::from_secs(300);
+const LIFETIME: Duration = Duration::from_mins(5);
 /// Maximum number of responses. Each holds a file descriptor.
 const MAX_ENTRIES: usize = 256;
 const CHUNK_BYTES: u64 = 1 << 20;

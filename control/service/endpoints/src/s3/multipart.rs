@@ -34,8 +34,8 @@ use crate::uploads::{Attributes, OpenUploads, check_key, writable_name};
 /// Maximum number of open uploads, and of remembered results.
 const MAX_UPLOADS: usize = 10_000;
 /// Idle time after which an upload expires.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_hours(24);
+const EXPIRY_INTERVAL: Duration = Duration::from_mins(10);
 /// Maximum number of parts, as in S3.
 const MAX_PARTS: u32 = 10_000;
 /// Maximum number of parts or uploads in a listing, as in S3.

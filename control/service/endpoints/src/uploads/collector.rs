@@ -38,7 +38,7 @@ const GRACE: Duration = Duration::from_secs(15);
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Time for which passes fail before each warning.
-const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 /// Tables that are fetched concurrently, and the pause after no member has delivered one.
 const CONCURRENT_TABLES: usize = 8;
 const MISSING_TABLE_BACKOFF: Duration = Duration::from_secs(30);

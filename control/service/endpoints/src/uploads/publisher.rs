@@ -31,7 +31,7 @@ const TICK: Duration = Duration::from_millis(500);
 /// Time without a write after which the leader publishes.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 /// Maximum age of an unpublished write while uploads never pause.
-const MAX_DELAY: Duration = Duration::from_secs(600);
+const MAX_DELAY: Duration = Duration::from_mins(10);
 /// The pause between background publications of a name, as a multiple of the last one's duration.
 const PAUSE_FACTOR: u32 = 5;
 /// The pause after a failure.

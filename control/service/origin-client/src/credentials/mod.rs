@@ -26,7 +26,7 @@ pub(super) use profile::{ServiceSettings, SharedFiles};
 use sources::{Keys, Sources};
 
 /// Time before their expiry at which credentials are renewed. Short-lived ones are renewed at half their life.
-const RENEWAL_MARGIN: Duration = Duration::from_secs(300);
+const RENEWAL_MARGIN: Duration = Duration::from_mins(5);
 /// Pause after a load that failed or did not help, so that many requests do not each ask the source.
 const RELOAD_PAUSE: Duration = Duration::from_secs(2);
 /// Number of attempts of one load.

@@ -49,7 +49,12 @@ impl Trust {
             if self == Self::Buckets {
                 roots.add_parsable_certificates(ca_bundle::certificates());
             }
-            let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+            let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+            let mut config = ClientConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()
+                .expect("the provider supports the default versions")
+                .with_root_certificates(roots)
+                .with_no_client_auth();
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
             Arc::new(config)
         });

@@ -167,7 +167,11 @@ async fn only_buckets_trust_their_bundle() {
     std::fs::write(&bundle, certified.cert.pem()).unwrap();
     crate::ca_bundle::load(bundle.path().to_str().unwrap());
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
-    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let config = config.with_single_cert(vec![certified.cert.der().clone()], key).unwrap();
     let (url, _) = serve(&[CONTENT, CONTENT], Some(Arc::new(config).into())).await;
     assert_eq!(text(&url, Trust::Buckets).await.unwrap(), "content");

@@ -24,9 +24,9 @@ use crate::client::Client;
 use crate::primary::Primary;
 
 /// Time without a client after which a mirror may be removed.
-const MIN_IDLE: Duration = Duration::from_secs(3600);
+const MIN_IDLE: Duration = Duration::from_hours(1);
 /// Minimum interval between two reports of a node about one mirror.
-const REPORT_INTERVAL: Duration = Duration::from_secs(600);
+const REPORT_INTERVAL: Duration = Duration::from_mins(10);
 /// The file in a mirror whose time is that of the last report.
 const USED_FILE: &str = "velo-used";
 /// The default budget is the size of the store divided by this.

@@ -37,7 +37,7 @@ const MAX_WANTED: usize = 256;
 const RETRY_FACTOR: u32 = 10;
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Time for which the status reports such a failure.
-const PROBLEM_LIFETIME: Duration = Duration::from_secs(600);
+const PROBLEM_LIFETIME: Duration = Duration::from_mins(10);
 
 /// The part of a mirror that is fetched.
 #[derive(Clone, PartialEq, Eq, Hash)]

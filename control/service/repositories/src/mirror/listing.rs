@@ -17,7 +17,7 @@ use crate::error::RepositoryError;
 
 const MAX_PAGES: u32 = 2000;
 /// Delay after a rate limit whose response names none.
-const RATE_LIMIT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
+const RATE_LIMIT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_hours(1));
 /// Maximum number of waits for a rate limit in one listing.
 const MAX_WAITS: u32 = 5;
 

@@ -15,7 +15,7 @@ use crate::error::RepositoryError;
 use crate::heads::Head;
 
 /// Interval between listings if polling is disabled.
-const FALLBACK_INTERVAL: Duration = Duration::from_secs(600);
+const FALLBACK_INTERVAL: Duration = Duration::from_mins(10);
 const MAX_CONCURRENT_CLONES: usize = 4;
 
 /// Runs on every node until it is aborted. Only the first node that has the source contacts the forge.

@@ -18,13 +18,13 @@ use crate::error::blocking;
 use crate::heads::Head;
 
 const TICK: Duration = Duration::from_secs(5);
-const GRANT_EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+const GRANT_EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// Interval between checks of the budget while the number of mirrors stays the same.
-const BUDGET_INTERVAL: Duration = Duration::from_secs(300);
+const BUDGET_INTERVAL: Duration = Duration::from_mins(5);
 /// Interval between the polls of a mirror that has none of its own, while its updates fail.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two bitmaps of a mirror. Git walks the commits that are newer.
-const BITMAP_INTERVAL: Duration = Duration::from_secs(600);
+const BITMAP_INTERVAL: Duration = Duration::from_mins(10);
 /// Maximum number of concurrent polls.
 const MAX_POLLS: usize = 8;
 

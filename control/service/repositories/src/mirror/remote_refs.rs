@@ -21,7 +21,7 @@ const SELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for all refs.
 const FULL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a refused login is not repeated. Forges ban addresses with many failed logins.
-const LOGIN_DELAY: Duration = Duration::from_secs(300);
+const LOGIN_DELAY: Duration = Duration::from_mins(5);
 /// A prefix that no ref of a mirror has. A request without prefixes would list all refs.
 const NO_REFS: &str = "refs/velo/none";
 
@@ -105,9 +105,8 @@ impl Lister {
         let reply = self.request(upstream, ls_refs_request(format, &prefixes), patience).await?;
         let failed = |code| Failure::new(code, format!("{url} responded with {}", reply.status));
         let parsed = match reply.signal() {
-            Signal::Up => {
-                Some(&reply.body).filter(|_| reply.status.is_success()).and_then(|body| parse_listing(body))
-            }
+            Signal::Up if reply.status.is_success() => parse_listing(&reply.body),
+            Signal::Up => None,
             Signal::Limited(_) => return Err(failed(FailureCode::Upstream)),
             _ => return Err(failed(FailureCode::Unavailable)),
         };

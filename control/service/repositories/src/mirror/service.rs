@@ -34,7 +34,7 @@ use crate::registry::Registry;
 use crate::takeover::{TakeoverMode, Takeovers};
 
 /// Timeout of a fetch through another node, which may be the first clone of a large repository.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
+const FETCH_TIMEOUT: Duration = Duration::from_hours(1);
 /// Interval between checks of whether a wait is still worthwhile.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of concurrent fetches for other nodes. They must not use up the node's limit for requests.

@@ -41,7 +41,7 @@ impl TokenFile {
 
     /// Returns the present token, if the file is on this node.
     pub(super) fn token(&self, node: NodeId) -> Option<String> {
-        let (token, owner) = read(Some(&self.path).filter(|_| node == self.node)?)?;
+        let (token, owner) = read((node == self.node).then_some(&self.path)?)?;
         (owner == self.owner).then_some(token)
     }
 }

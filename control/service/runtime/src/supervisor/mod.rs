@@ -25,7 +25,7 @@ const RESTART_DELAYS: Backoff = Backoff::new(Duration::from_millis(250), Duratio
 /// Maximum number of restarts in a row. Their delays add up to about 90 seconds.
 const MAX_RESTARTS: u32 = 9;
 /// Uptime after which the earlier failures of a loop no longer count.
-const STABLE_UPTIME: Duration = Duration::from_secs(600);
+const STABLE_UPTIME: Duration = Duration::from_mins(10);
 
 /// The owner of the tasks that start in its [`Scope`]. Dropping it stops each at its next `await`, like a crash.
 pub struct Supervisor(Scope);

@@ -10,7 +10,7 @@ use super::*;
 use crate::task::scoped;
 use crate::{now_ms, spawn, spawn_blocking};
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 struct FixedClock(u64);
 

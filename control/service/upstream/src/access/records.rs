@@ -81,7 +81,7 @@ impl RecordStore {
 
     /// Returns the key of a mirror's record. It does not reveal the credentials in its subject.
     pub fn mirror_key(&self, prefix: [u8; 4], subject: &impl Serialize) -> Key {
-        let subject = postcard::to_stdvec(subject).expect("plain data");
+        let subject = postcard::to_vec(subject).expect("plain data");
         let mut key = *blake3::keyed_hash(&self.cluster.id, &subject).as_bytes();
         key[..prefix.len()].copy_from_slice(&prefix);
         key[size_of::<Key>() - MIRROR_SUFFIX.len()..].copy_from_slice(&MIRROR_SUFFIX);

@@ -250,7 +250,7 @@ mod tests {
     async fn server(refusals: Arc<AtomicU64>) -> String {
         let handler = move |uri: axum::http::Uri| {
             let remaining = refusals
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1));
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1));
             let status = if remaining.is_ok() { StatusCode::FORBIDDEN } else { StatusCode::OK };
             std::future::ready((status, uri.path().to_owned()))
         };

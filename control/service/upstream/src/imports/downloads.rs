@@ -29,7 +29,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which a download without a caller checks whether it should end, and the longest wait of a peer.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time for which a digest mismatch is cached. It is never cached for longer than the download took.
-const MAX_MISMATCH_TTL: Duration = Duration::from_secs(300);
+const MAX_MISMATCH_TTL: Duration = Duration::from_mins(5);
 /// Time for which the failure of a delegated download is kept, so that all polling nodes receive it.
 const FAILURE_TTL: Duration = Duration::from_secs(3);
 /// Maximum number of new downloads for a caller whose draft was ended by velod.

@@ -45,7 +45,7 @@ const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 const HOLD_TIME: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after which a node tries a server itself again.
-const READER_TTL: Duration = Duration::from_secs(600);
+const READER_TTL: Duration = Duration::from_mins(10);
 /// Time for which a node that could not connect refuses to list for others.
 const NO_ROUTE_TTL: Duration = Duration::from_secs(10);
 /// Time without a request after which a listing is dropped.

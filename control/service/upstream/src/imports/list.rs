@@ -19,7 +19,7 @@ use crate::hub::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relativ
 /// Maximum number of selected files in one import.
 const MAX_FILES: usize = 2_000_000;
 /// Time after a write for which a prefix counts as changing. It also covers the error of the clock.
-const ACTIVE_TIME: std::time::Duration = std::time::Duration::from_secs(900);
+const ACTIVE_TIME: std::time::Duration = std::time::Duration::from_mins(15);
 /// Maximum number of listings of a prefix that changes between its pages.
 const MAX_LISTINGS: usize = 8;
 

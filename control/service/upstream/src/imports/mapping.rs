@@ -244,7 +244,7 @@ impl Mappings {
 
     /// Stores verified mappings. A single one is durable on return, and a batch of small files a moment later.
     pub(super) async fn store_all(&self, mappings: &[(Key, Signed)]) -> Result<(), VelodError> {
-        let encode = |signed| postcard::to_stdvec(signed).expect("plain data");
+        let encode = |signed| postcard::to_vec(signed).expect("plain data");
         if let [(key, signed)] = mappings {
             self.velod.metadata_put(TABLE, key, Some(encode(signed))).await?;
             self.unsaved.forget(key);

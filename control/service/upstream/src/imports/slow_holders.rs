@@ -28,7 +28,7 @@ use super::{ImportError, version};
 /// The time between two looks at the transfers. It also skips their slow start.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// The time for which a file and its caller's token are kept while no transfer waits for it.
-const RETENTION: Duration = Duration::from_secs(300);
+const RETENTION: Duration = Duration::from_mins(5);
 const MAX_FILES: usize = 4096;
 
 #[derive(Clone)]

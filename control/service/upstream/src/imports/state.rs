@@ -23,7 +23,7 @@ use super::placement::Placement;
 /// Time without a status request after which an import is cancelled.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for an import that does no work while its caller reads or compares files.
-const WAITING_ABANDON_TIMEOUT: Duration = Duration::from_secs(3600);
+const WAITING_ABANDON_TIMEOUT: Duration = Duration::from_hours(1);
 /// Interval between checks whether an import is still wanted.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 

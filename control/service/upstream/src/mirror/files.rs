@@ -26,7 +26,7 @@ use crate::imports::{self, MIRROR_REQUEST_BYTES};
 /// Time for which a server's support of ranges is remembered.
 const RANGES_MAX_AGE_S: u32 = 86_400;
 /// Time for which a file passes through after the store had no room for it.
-const UNSTORABLE_TIME: Duration = Duration::from_secs(300);
+const UNSTORABLE_TIME: Duration = Duration::from_mins(5);
 /// Interval between checks of whether a download is hopeless. A search for holders takes less.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 

@@ -25,7 +25,7 @@ use super::Warming;
 /// A target fails after this time without a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after its last response for which a target counts in the overview, like the record of a transfer.
-const SHOWN_TIME: Duration = Duration::from_secs(3600);
+const SHOWN_TIME: Duration = Duration::from_hours(1);
 /// Maximum number of remembered requests.
 const MAX_REQUESTS: usize = 256;
 

@@ -17,7 +17,7 @@ use crate::metrics::Gauges;
 
 const TABLE: &str = "calibration";
 /// Networks change, so an older result is measured again.
-const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
+const MAX_AGE: Duration = Duration::from_hours(7 * 24);
 
 /// Runs the measurement, and repeats it when its result expires.
 #[derive(Debug)]

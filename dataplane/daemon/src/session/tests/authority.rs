@@ -91,10 +91,10 @@ impl Authority {
         }
         let revoked = nodes.iter().map(|node| (*node, 1)).collect();
         let list = List { cluster: self.cluster(), serial: 1, revoked };
-        let body = postcard::to_stdvec(&list).expect("serialise");
+        let body = postcard::to_vec(&list).expect("serialise");
         let signature = self.signer.sign(&[b"velo/revoked/1\0", &body[..]].concat()).as_ref().to_vec();
         let signer = NodeId::from_bytes(self.signer.public_key().as_ref().try_into().expect("32 bytes"));
-        postcard::to_stdvec(&Signed { signer, body, signature }).expect("serialise")
+        postcard::to_vec(&Signed { signer, body, signature }).expect("serialise")
     }
 
     /// Returns a certificate chain and key for a rustls client.

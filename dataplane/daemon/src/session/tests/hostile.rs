@@ -55,8 +55,7 @@ fn bad_frames_end_the_session() {
     let target = Node::new(&authority);
     let too_large = (MAX_FRAME_BYTES as u32 + 1).to_le_bytes().to_vec();
     let unknown = [&2u32.to_le_bytes()[..], &[99, 0]].concat();
-    let trailing =
-        [&2u32.to_le_bytes()[..], &postcard::to_stdvec(&Frame::Ping).expect("encode"), &[0]].concat();
+    let trailing = [&2u32.to_le_bytes()[..], &postcard::to_vec(&Frame::Ping).expect("encode"), &[0]].concat();
     let late_refusal = Frame::Refuse(Refusal::Full).encode().expect("encode");
     let paths = |message| Frame::Message(PeerMessage::Paths(message)).encode().expect("encode");
     let no_paths = paths(PathMessage::Offer(PathOffer { offer: 1, fabrics: Vec::new() }));

@@ -18,7 +18,7 @@ fn only_the_newest_idle_sessions_stay_and_those_that_the_peer_needs() {
     let authority = Authority::new();
     let short = Duration::from_millis(60);
     let hub = node(&authority, 1, short);
-    let needed = node(&authority, 16, Duration::from_secs(3600));
+    let needed = node(&authority, 16, Duration::from_hours(1));
     let others = [(); 3].map(|()| node(&authority, 16, short));
     for peer in [&needed].into_iter().chain(&others) {
         connect_nodes(&hub, peer);

@@ -35,7 +35,7 @@ fn handle_joins(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
                 authority: authority.certificate.der().to_vec(),
                 members: vec![member.clone()],
             };
-            Ok(postcard::to_stdvec(&joined).expect("serialise"))
+            Ok(postcard::to_vec(&joined).expect("serialise"))
         } else {
             Err(Failure::denied("the token is not one of this cluster"))
         };

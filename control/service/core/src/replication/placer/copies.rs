@@ -227,7 +227,7 @@ impl Placer {
         let changes = std::mem::take(&mut *self.unsaved.lock());
         let mut entries = Vec::new();
         for (name, version) in &changes {
-            let value = version.map(|version| postcard::to_stdvec(&(name, version)).expect("plain data"));
+            let value = version.map(|version| postcard::to_vec(&(name, version)).expect("plain data"));
             entries.push((name.as_str().as_bytes().to_vec(), value));
         }
         let results = self.replication.velod.metadata_put_all(TABLE, entries).await;

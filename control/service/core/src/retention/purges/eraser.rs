@@ -29,7 +29,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_s
 /// Interval at which the store is searched for roots that have reappeared.
 const WATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval at which the files that stayed for other content are checked.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
+const RECHECK_INTERVAL: Duration = Duration::from_hours(1);
 /// The pause after a pass is at least this multiple of the duration of its work on the store.
 const PAUSE_FACTOR: u32 = 4;
 const WORKING: &str = "it is erasing the files";

@@ -176,7 +176,7 @@ impl Log {
         if ages.is_empty() {
             return Ok(());
         }
-        self.velod.metadata_put(AGES, AGES.as_bytes(), postcard::to_stdvec(&ages).ok()).await?;
+        self.velod.metadata_put(AGES, AGES.as_bytes(), postcard::to_vec(&ages).ok()).await?;
         let keys = Vec::from_iter(self.orders.lock().iter().map(|(key, ..)| *key));
         for key in keys.into_iter().filter(|key| ages.get(&key.number) >= Some(&LIFETIME)) {
             self.orders.set(key, None).await?;

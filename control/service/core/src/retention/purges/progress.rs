@@ -124,7 +124,7 @@ impl Ledger {
     /// Records progress. A full disk must not prevent a purge, so it is then only in memory.
     pub(super) async fn save(&self, number: u64, progress: &Progress) {
         self.lock().insert(number, progress.clone());
-        let value = postcard::to_stdvec(progress).expect("plain data");
+        let value = postcard::to_vec(progress).expect("plain data");
         if let Err(error) = self.velod.metadata_put(TABLE, &number.to_be_bytes(), Some(value)).await {
             tracing::debug!(number, %error, "cannot store the progress of a purge");
         }

@@ -91,7 +91,7 @@ async fn add_confirmations(context: &Context, number: u64, reports: &mut Reports
     let confirmed: BTreeSet<NodeId> = erased.map(|(node, _)| *node).collect();
     if confirmed != known {
         // After a failure, a member is only listed as unconfirmed while it is away.
-        let _ = context.velod.metadata_put(CONFIRMATIONS, &key, postcard::to_stdvec(&confirmed).ok()).await;
+        let _ = context.velod.metadata_put(CONFIRMATIONS, &key, postcard::to_vec(&confirmed).ok()).await;
     }
 }
 

@@ -18,7 +18,7 @@ use crate::retention::locator::as_blob;
 
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(120));
 /// Interval at which the ages of the purges are stored.
-const AGE_INTERVAL: Duration = Duration::from_secs(600);
+const AGE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Does the work that is due. Never returns.
 pub(super) async fn upkeep_loop(context: &Context, released: &Notify) {

@@ -13,7 +13,7 @@ use velo_socket::Claim;
 use crate::retention::history::History;
 
 /// Time within which the order follows its fence, and a write its claim.
-const LIFETIME: Duration = Duration::from_secs(600);
+const LIFETIME: Duration = Duration::from_mins(10);
 /// Time within which a write follows its pin, unless the writer holds the content.
 const WRITE_GRACE: Duration = Duration::from_secs(30);
 

@@ -41,7 +41,7 @@ const CONCURRENT_BLOBS: usize = 4;
 const MAX_READS: usize = 8;
 /// Initial backoff after a failed read of a blob. It doubles with each failure.
 const MIN_BACKOFF: Duration = Duration::from_secs(5);
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_mins(5);
 /// Maximum number of blobs with a recorded backoff.
 const MAX_BACKOFFS: usize = 4096;
 /// Maximum size of a tree table that is read into memory.

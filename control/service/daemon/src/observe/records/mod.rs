@@ -29,7 +29,7 @@ use self::record::Record;
 
 /// Number of finished transfers of each class that are kept, and their retention.
 const MAX_FINISHED: usize = 100;
-const RETENTION: Duration = Duration::from_secs(3600);
+const RETENTION: Duration = Duration::from_hours(1);
 /// Size from which a transfer counts as large.
 pub(super) const LARGE_BYTES: u64 = 1_000_000;
 /// The time within which a job follows the request that has named its content.

@@ -54,7 +54,7 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum time that an import continues after its client disconnects. A client may wait four minutes to
 /// retry.
-const LINGER: Duration = Duration::from_secs(300);
+const LINGER: Duration = Duration::from_mins(5);
 
 /// The content of a Xet token.
 #[derive(Debug, Serialize, Deserialize)]

@@ -23,7 +23,7 @@ impl AeadKey {
     pub(super) fn encrypt(&self, value: &impl Serialize) -> Result<String, getrandom::Error> {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce)?;
-        let mut text = postcard::to_stdvec(value).unwrap_or_default();
+        let mut text = postcard::to_vec(value).unwrap_or_default();
         let nonce_used = Nonce::assume_unique_for_key(nonce);
         if self.0.seal_in_place_append_tag(nonce_used, Aad::empty(), &mut text).is_err() {
             text.clear();

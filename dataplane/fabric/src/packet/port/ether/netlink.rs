@@ -6,8 +6,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use netlink_packet_core::{
-    DecodeError, Emitable, ErrorBuffer, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE,
-    NLMSG_ERROR, NetlinkBuffer, NetlinkMessage, NlaBuffer, NlasIterator, Parseable, parse_u32,
+    DecodeError, Emitable, ErrorBuffer, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer,
+    NetlinkMessage, NlaBuffer, NlasIterator, Parseable, ParseableParametrized, parse_u32,
 };
 use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkHeader, LinkMessage};
@@ -26,6 +26,9 @@ use super::Mac;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Exceeds the kernel's largest single response, which is an interface with many virtual functions.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
+/// The sizes of `ifinfomsg` and `ifaddrmsg`, which precede the attributes.
+const LINK_HEADER_BYTES: usize = 16;
+const ADDRESS_HEADER_BYTES: usize = 8;
 /// The first of the attributes within `IFLA_XDP` that hold the id of a program.
 const IFLA_XDP_PROG_ID: u16 = 4;
 
@@ -57,10 +60,10 @@ impl Link {
         let is_up = header.flags.contains(LinkFlags::Up);
         let mut link = Self { index: header.index, is_up, ..Self::default() };
         let mut lower_in_other_namespace = false;
-        for attribute in attributes(&payload[header.buffer_len()..]) {
+        for attribute in attributes(&payload[LINK_HEADER_BYTES..]) {
             let value = attribute.value();
             let number = || parse_u32(value).ok();
-            match attribute.kind() {
+            match attribute.kind_bare() {
                 libc::IFLA_IFNAME => link.name = decode_string(value),
                 libc::IFLA_ADDRESS => link.mac = value.try_into().ok().map(Mac),
                 libc::IFLA_MTU => link.mtu = number().unwrap_or(0),
@@ -69,11 +72,11 @@ impl Link {
                 libc::IFLA_LINK_NETNSID => lower_in_other_namespace = true,
                 libc::IFLA_NUM_RX_QUEUES => link.receive_queues = number(),
                 libc::IFLA_LINKINFO => {
-                    let kind = attributes(value).find(|inner| inner.kind() == libc::IFLA_INFO_KIND);
+                    let kind = attributes(value).find(|inner| inner.kind_bare() == libc::IFLA_INFO_KIND);
                     link.kind = kind.map(|kind| decode_string(kind.value()));
                 }
                 libc::IFLA_XDP => {
-                    let mut ids = attributes(value).filter(|inner| inner.kind() >= IFLA_XDP_PROG_ID);
+                    let mut ids = attributes(value).filter(|inner| inner.kind_bare() >= IFLA_XDP_PROG_ID);
                     link.program = ids.find_map(|id| parse_u32(id.value()).ok().filter(|id| *id != 0));
                 }
                 _ => {}
@@ -144,7 +147,7 @@ impl Netlink {
         // For IPv6, `Secondary` marks a temporary address.
         self.addresses_without(
             interface,
-            Flags::Secondary | Flags::Dadfailed | Flags::Deprecated | Flags::Tentative,
+            Flags::Secondary | Flags::DadFailed | Flags::Deprecated | Flags::Tentative,
         )
     }
 
@@ -165,8 +168,8 @@ impl Netlink {
                 continue;
             }
             let mut local = None;
-            for attribute in attributes(&payload[header.buffer_len()..]) {
-                match AddressAttribute::parse(&attribute) {
+            for attribute in attributes(&payload[ADDRESS_HEADER_BYTES..]) {
+                match AddressAttribute::parse_with_param(&attribute, header.family) {
                     Ok(AddressAttribute::Local(address)) => local = Some(address),
                     // Only a fallback: on a point-to-point link, this is the address of the other end.
                     Ok(AddressAttribute::Address(address)) => local = local.or(Some(address)),
@@ -239,13 +242,13 @@ impl Netlink {
 
     /// Returns the kernel's entry for a neighbour. The entry is empty if the neighbour is unknown.
     pub(super) fn neighbour(&mut self, interface: u32, hop: IpAddr) -> io::Result<NeighbourEntry> {
-        use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
+        use NeighbourState as State;
         let request = RouteNetlinkMessage::GetNeighbour(neighbour_request(interface, hop));
         let Some(entry) = self.get::<NeighbourMessage>(request, &[libc::ENOENT])? else {
             return Ok(NeighbourEntry::default());
         };
-        let confirmed = matches!(entry.header.state, Reachable | Permanent | Noarp);
-        let valid = confirmed || matches!(entry.header.state, Stale | Delay | Probe);
+        let confirmed = entry.header.state.intersects(State::Reachable | State::Permanent | State::NoArp);
+        let valid = confirmed || entry.header.state.intersects(State::Stale | State::Delay | State::Probe);
         let mac = entry.attributes.into_iter().find_map(|attribute| match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) if valid => bytes.try_into().ok().map(Mac),
             _ => None,
@@ -281,27 +284,28 @@ impl Netlink {
         let mut request = NetlinkMessage::from(request);
         request.header.flags = NLM_F_REQUEST | flags;
         request.header.sequence_number = self.sequence;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let mut bytes = Vec::new();
+        request.emit(&mut bytes).map_err(io::Error::other)?;
         rustix::net::send(&self.socket, &bytes, SendFlags::empty())?;
 
         let mut payloads = Vec::new();
         loop {
             let (len, _) = rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::empty())?;
             let mut rest = &self.buffer[..len];
-            while let Ok(response) = NetlinkBuffer::new_checked(rest) {
+            while let Ok(response) = NetlinkBuffer::new(rest) {
                 rest = rest.get((response.length() as usize).next_multiple_of(4)..).unwrap_or_default();
                 if response.sequence_number() != self.sequence {
                     continue;
                 }
-                match response.message_type() {
-                    NLMSG_DONE => return Ok(payloads),
-                    NLMSG_ERROR => {
-                        return match ErrorBuffer::new_checked(response.payload()).map_err(malformed)?.code() {
+                match response.message_type().into() {
+                    libc::NLMSG_DONE => return Ok(payloads),
+                    libc::NLMSG_ERROR => {
+                        let error =
+                            ErrorBuffer::new(response.payload(), response.flags()).map_err(malformed)?;
+                        return match error.code() {
                             // An acknowledgement.
-                            None => Ok(payloads),
-                            Some(code) => Err(io::Error::from_raw_os_error(code.get().wrapping_neg())),
+                            0 => Ok(payloads),
+                            code => Err(io::Error::from_raw_os_error(code.wrapping_neg())),
                         };
                     }
                     _ => payloads.push(response.payload().to_vec()),
@@ -379,9 +383,9 @@ fn usable_route(message: RouteMessage) -> Option<Route> {
     matches!(message.header.kind, RouteType::Unicast | RouteType::Local).then_some(route)
 }
 
-/// Iterates over attributes up to the first malformed one.
-fn attributes(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<&[u8]>> {
-    NlasIterator::new(bytes).map_while(Result::ok)
+/// Iterates over attributes. There are none if their lengths do not fit `bytes`.
+fn attributes(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<'_>> {
+    NlasIterator::new(bytes).into_iter().flatten()
 }
 
 fn family(address: IpAddr) -> AddressFamily {
@@ -434,12 +438,12 @@ mod tests {
     }
 
     #[test]
-    fn parsing_stops_at_a_malformed_attribute() {
+    fn malformed_attributes_are_not_read() {
         let good = [8u8, 0, 4, 0x80, 1, 0, 0, 0, 6, 0, 1, 0, b'h', 0, 0, 0];
         let read: Vec<_> = attributes(&good).collect();
-        let read: Vec<_> = read.iter().map(|attribute| (attribute.kind(), attribute.value())).collect();
+        let read: Vec<_> = read.iter().map(|attribute| (attribute.kind_bare(), attribute.value())).collect();
         assert_eq!(read, [(4, &[1, 0, 0, 0][..]), (1, b"h\0")]);
-        assert_eq!(attributes(&good[..10]).count(), 1);
+        assert_eq!(attributes(&good[..10]).count(), 0);
         assert_eq!(attributes(&[0, 0, 0, 0, 1]).count(), 0);
         assert_eq!(attributes(&[3, 0, 0, 0, 1]).count(), 0);
     }

@@ -92,7 +92,7 @@ pub(super) fn receive(
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; RX_IOVECS];
     let mut controls = [const { MaybeUninit::<ControlBuffer>::uninit() }; RX_MESSAGES];
     let messages = if scatter_target.is_some() { 1 } else { slab.batch_size };
-    let buffers = slab.bytes.chunks_exact_mut(RX_STRIDE_BYTES);
+    let buffers = slab.bytes.as_chunks_mut::<RX_STRIDE_BYTES>().0.iter_mut();
     for (i, buffer) in buffers.take(messages).enumerate() {
         vectors[i].write(libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: RX_BUFFER_BYTES });
         // SAFETY: these are C structures of integers and pointers, for which zeros are a valid value.
