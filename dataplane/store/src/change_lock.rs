@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{FairMutex, FairMutexGuard};
 
 use crate::catalog::Catalog;
 use crate::catalog::memory::MemoryFile;
@@ -32,8 +32,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The store's writer lock and its closed flag.
 #[derive(Debug)]
 pub(crate) struct ChangeLock {
-    /// The volumes whose files are in the index.
-    in_use: Mutex<Vec<Arc<Volume>>>,
+    /// The volumes whose files are in the index. The lock is fair, so that other changes run between the steps of a long one.
+    in_use: FairMutex<Vec<Arc<Volume>>>,
     closed: AtomicBool,
     shared: Arc<Shared>,
     references: Arc<References>,
@@ -46,7 +46,7 @@ pub(crate) struct ChangeLock {
 
 /// Holds the change lock, and counts the time.
 pub(crate) struct ChangeGuard<'a> {
-    _in_use: MutexGuard<'a, Vec<Arc<Volume>>>,
+    _in_use: FairMutexGuard<'a, Vec<Arc<Volume>>>,
     acquired_at: Instant,
     held_ns: &'a AtomicU64,
 }
@@ -68,7 +68,7 @@ impl ChangeLock {
         slots: &Arc<TransferSlots>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            in_use: Mutex::new(shared.volumes.working().cloned().collect()),
+            in_use: FairMutex::new(shared.volumes.working().cloned().collect()),
             closed: AtomicBool::new(false),
             shared: shared.clone(),
             references: references.clone(),

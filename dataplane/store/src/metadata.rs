@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use heed::types::Bytes;
 use heed::{CommitOrAbort, Database};
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 use rustix::io::Errno;
 
 use crate::StoreError;
@@ -38,7 +38,8 @@ pub struct MetadataDb {
     environment: Environment<Table>,
     /// Changes queued for the next transaction.
     pending: Mutex<Vec<Arc<Change>>>,
-    writing: Mutex<()>,
+    /// Held during a flush. It is fair, so that a long series of writes does not delay the votes on names.
+    writing: FairMutex<()>,
 }
 
 /// A change that waits for the next transaction.
@@ -112,7 +113,7 @@ fn encode_key(table: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
 impl MetadataDb {
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
         let environment = Environment::open("book", path, MAP_BYTES, Flush::Always, open_entries)?;
-        Ok(Self { environment, pending: Mutex::default(), writing: Mutex::default() })
+        Ok(Self { environment, pending: Mutex::default(), writing: FairMutex::default() })
     }
 
     /// The value at `key`.

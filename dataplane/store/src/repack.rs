@@ -21,7 +21,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{FairMutex, FairMutexGuard};
 use velo_files::stamp::Stamp;
 use velo_object::pack::{Extents, ThinFooter, encode_index, sample_entries};
 use velo_object::{BlobId, PIECE_BYTES, Pieces};
@@ -53,14 +53,14 @@ pub(crate) struct Detached<'a> {
     pub grown_bytes: u64,
     /// A failure that is not due to damage, such as a full disk.
     pub temporary_error: Option<StoreError>,
-    _guard: MutexGuard<'a, ()>,
+    _guard: FairMutexGuard<'a, ()>,
 }
 
 /// Changes the stored form of packs.
 #[derive(Debug)]
 pub(crate) struct Repacker {
     /// Held from the plan of a rewrite to its commit.
-    rewrite_lock: Mutex<()>,
+    rewrite_lock: FairMutex<()>,
     next_file: AtomicU64,
     /// Set once the allocator exists, which depends on this part.
     pub evictor: OnceLock<Weak<dyn Evictor>>,
@@ -81,7 +81,7 @@ impl Repacker {
         change_lock: &Arc<ChangeLock>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            rewrite_lock: Mutex::default(),
+            rewrite_lock: FairMutex::default(),
             next_file: AtomicU64::new(0),
             evictor: OnceLock::new(),
             is_sharing: options.share_packs,
