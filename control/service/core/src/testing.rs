@@ -9,6 +9,7 @@ use velo_authority::identity::Identity;
 use velo_config::Paths;
 use velo_object::NodeId;
 use velo_origin_client::ObjectStores;
+use velo_peers::membership::{Liveness, MemberRecord};
 use velo_peers::messages::SignedRecord;
 use velo_runtime::clock::{Clock, SystemClock};
 use velo_runtime::supervisor::Supervisor;
@@ -67,6 +68,20 @@ impl<L: TestLayer> Node<L> {
     /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.velod.node
+    }
+
+    /// Sets the liveness of a member in this node's roster.
+    pub fn set_liveness(&self, member: &Self, liveness: Liveness) {
+        self.services.core().cluster.roster().set_liveness(member.id(), liveness);
+    }
+
+    /// Gives this node a newer record of a member. The member itself does not change.
+    pub async fn learn_record(&self, member: &Self, software: String, left: bool) {
+        let core = self.services.core();
+        let known = core.cluster.roster().get(&member.id()).expect("a member").member.record.clone();
+        let record = MemberRecord { software, left, version: known.version + 1, ..known };
+        let signed = member.services.core().cluster.identity.load().signer.sign(&record);
+        assert_eq!(core.sync.apply_record(SignedRecord::Member(signed)).await, Ok(true));
     }
 
     /// Starts further loops.

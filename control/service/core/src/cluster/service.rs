@@ -16,7 +16,6 @@ use velo_authority::identity::Identity;
 use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_order::Order as _;
 use velo_peers::membership::{
     Absences, CheckedMember, Departure, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry, Tenure,
@@ -377,15 +376,22 @@ impl Cluster {
             .is_empty()
     }
 
-    /// Returns whether each member that may have content is active, and runs at least this release. Only a member that has
-    /// handed everything over is left out.
-    pub(crate) fn can_ask_all_holders(&self, release: Release) -> bool {
-        let is_missed = |entry: &RosterEntry| {
-            let record = &entry.member.record;
-            let has_handed_over = record.has_finished_leaving() || record.is_ephemeral() && record.left;
-            if self.is_active(entry) { !record.runs_at_least(release) } else { !has_handed_over }
-        };
-        self.members_where(is_missed).is_empty()
+    /// Like [`Self::reachable_members`], but returns `None` if `is_obstacle` holds for the record of another member and
+    /// whether it is active. The check and the list come from one reading of the roster, so no member escapes both.
+    pub(crate) fn reachable_unless(
+        &self,
+        is_obstacle: impl Fn(&MemberRecord, bool) -> bool,
+    ) -> Option<Vec<NodeId>> {
+        // The seeds come first, because their records may arrive in between.
+        let mut nodes = self.unknown_seeds();
+        for entry in self.roster().iter().filter(|entry| entry.member.node() != self.node) {
+            let is_active = self.is_active(entry);
+            if is_obstacle(&entry.member.record, is_active) {
+                return None;
+            }
+            nodes.extend(is_active.then(|| entry.member.node()));
+        }
+        Some(nodes)
     }
 
     /// Returns the other members that may respond, including seeds without a record.

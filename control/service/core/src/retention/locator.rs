@@ -215,14 +215,17 @@ impl Locator {
     /// Returns whether each member that may return confirms that it lacks the table of a tree.
     #[boxed]
     pub async fn all_lack_table(&self, table: BlobId) -> bool {
-        // Release 0.17.0 gives the same response after a failed read.
-        if !self.cluster.can_ask_all_holders(Release::SHARED_RULES)
-            || !matches!(self.surely_lacks(table).await, Ok(true))
-        {
+        let members = self.cluster.reachable_unless(|record, is_active| {
+            let has_handed_over = record.has_finished_leaving() || record.is_ephemeral() && record.left;
+            // Release 0.17.0 gives the same response after a failed read.
+            if is_active { !record.runs_at_least(Release::SHARED_RULES) } else { !has_handed_over }
+        });
+        let Some(members) = members else { return false };
+        if !matches!(self.surely_lacks(table).await, Ok(true)) {
             return false;
         }
         let request = PeerRequest::Retention(RetentionRequest::Parts(table));
-        let replies = self.cluster.request_each(self.cluster.reachable_members(), &request).await;
+        let replies = self.cluster.request_each(members, &request).await;
         replies
             .iter()
             .all(|(_, reply)| reply.as_ref().is_err_and(|error| error.code() == FailureCode::NotFound))

@@ -76,6 +76,10 @@ pub struct State {
     pub reloads: usize,
     /// Whether the node is drained.
     pub drained: bool,
+    /// The gauges of the status.
+    pub gauges: Vec<(String, u64)>,
+    /// Whether the store fails to look blobs up and to open them.
+    pub fails_reads: bool,
 }
 
 /// A velod in memory.
@@ -115,6 +119,11 @@ impl State {
             }
         }
         id
+    }
+
+    /// Takes the second disk out of use, or back into use.
+    pub fn set_disk_failed(&mut self, has_failed: bool) {
+        self.gauges = vec![("store_dir_failed{disk=\"2\"}".to_owned(), u64::from(has_failed))];
     }
 
     fn stat(&self, blob: &BlobId) -> Option<BlobStat> {
@@ -181,6 +190,9 @@ impl Fake {
                 Response::Done
             }
             Request::IdleDrafts => Response::List(Vec::new()),
+            Request::Stat(_) | Request::Open { .. } if state.fails_reads => {
+                return Err(refused(ErrorCode::Io, "the read has failed"));
+            }
             Request::Stat(blobs) | Request::StatPresent(blobs) | Request::Touch(blobs) => {
                 Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect())
             }
@@ -315,6 +327,7 @@ impl Fake {
                 counters: ["blobs_total", "store_committed_total"]
                     .map(|name| (name.to_owned(), state.blobs.len() as u64))
                     .into(),
+                gauges: state.gauges.clone(),
                 ..Status::default()
             })),
             Request::CountContent => Response::Counts(vec![state.blobs.len() as u64]),

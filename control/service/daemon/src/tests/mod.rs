@@ -7,6 +7,7 @@ mod holders;
 mod hub;
 mod isolated;
 mod large;
+mod losses;
 mod outdated;
 mod supervision;
 
