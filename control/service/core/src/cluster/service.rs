@@ -367,15 +367,6 @@ impl Cluster {
         self.members_where(|entry| !self.is_active(entry) && !entry.member.record.left)
     }
 
-    /// Returns whether a member is down that is expected to return.
-    pub(crate) fn lacks_permanent_member(&self) -> bool {
-        !self
-            .members_where(|entry| {
-                !self.is_active(entry) && !entry.member.record.left && !entry.member.record.is_ephemeral()
-            })
-            .is_empty()
-    }
-
     /// Like [`Self::reachable_members`], but returns `None` if `is_obstacle` holds for the record of another member and
     /// whether it is active. The check and the list come from one reading of the roster, so no member escapes both.
     pub(crate) fn reachable_unless(

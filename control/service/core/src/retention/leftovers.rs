@@ -138,12 +138,14 @@ impl Leftovers {
     /// Returns the blobs that no member and no origin has.
     async fn erased_among(&self, blobs: Vec<BlobId>) -> Result<BTreeSet<BlobId>, Failure> {
         // A later purge finds the deltas on that member only by their names. It does not wait for a short-lived one.
-        if self.cluster.lacks_permanent_member() {
-            return Err(Failure::unavailable("a member is down"));
-        }
+        let reachable = self.cluster.reachable_unless(|record, is_active| {
+            let is_gone_for_good = record.left && record.has_finished_leaving();
+            !(is_active || record.is_ephemeral() || is_gone_for_good)
+        });
+        let reachable = reachable.ok_or_else(|| Failure::unavailable("a member is down or stopped"))?;
         let mut blobs = self.lacked_here(blobs, false).await?;
         let mut origins = BTreeMap::new();
-        for members in self.cluster.reachable_members().chunks(MEMBERS_PER_ROUND) {
+        for members in reachable.chunks(MEMBERS_PER_ROUND) {
             if blobs.is_empty() {
                 break;
             }
@@ -189,6 +191,9 @@ impl Leftovers {
     async fn lacked_here(&self, mut blobs: Vec<BlobId>, asks_origin: bool) -> Result<Vec<BlobId>, Failure> {
         let mut stats = self.history.velod.stat(blobs.clone()).await?.into_iter();
         blobs.retain(|_| stats.next().is_some_and(|stat| stat.is_none()));
+        if self.history.velod.has_failed_disk().await? {
+            return Err(Failure::unavailable("a disk of this node is out of use"));
+        }
         if let Some(origin) = self.transfers.origin.as_ref().filter(|_| asks_origin && !blobs.is_empty()) {
             self.transfers.folder.confirm().await?;
             let absent = origin.presence(blobs.clone()).await.absent;
@@ -205,5 +210,51 @@ impl Leftovers {
     ) -> Result<RetentionResponse, Failure> {
         let blobs = self.lacked_here(blobs, asks_origin).await?;
         Ok(RetentionResponse::Lacked { blobs, origin: self.origin() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_object::BlobId;
+    use velo_peers::membership::{Departure, Liveness, MemberRecord, Role};
+
+    use crate::services::Core;
+    use crate::testing::{Node, cluster};
+
+    /// Returns whether a node regards a delta that no store lists as erased.
+    async fn is_erased(node: &Node<Core>) -> bool {
+        let delta = BlobId::of(b"delta");
+        let erased = node.services.retention.leftovers.erased_among(vec![delta]).await;
+        erased.is_ok_and(|erased| erased.contains(&delta))
+    }
+
+    #[tokio::test]
+    async fn an_absent_permanent_member_may_have_a_delta_until_it_has_left_for_good() {
+        let (nodes, net) = cluster::<Core>(2, None).await;
+        net.cut(nodes[1].id(), true);
+        nodes[0].set_liveness(&nodes[1], Liveness::Down);
+        for (role, departure, left, expected) in [
+            (Role::Permanent, Departure::None, false, false),
+            (Role::Permanent, Departure::None, true, false),
+            (Role::Permanent, Departure::Moving, true, false),
+            (Role::Permanent, Departure::Finished, true, true),
+            (Role::Ephemeral, Departure::None, false, true),
+        ] {
+            let software = MemberRecord::software_text(env!("CARGO_PKG_VERSION"), role, departure);
+            nodes[0].learn_record(&nodes[1], software, left).await;
+            assert_eq!(is_erased(&nodes[0]).await, expected, "{role:?}, {departure:?}, left: {left}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failed_disk_of_either_node_may_have_a_delta() {
+        let (nodes, _net) = cluster::<Core>(2, None).await;
+        nodes[0].set_liveness(&nodes[1], Liveness::Alive);
+        for node in &nodes {
+            for has_failed in [true, false] {
+                node.velod.state.lock().set_disk_failed(has_failed);
+                assert_eq!(is_erased(&nodes[0]).await, !has_failed);
+            }
+        }
     }
 }

@@ -178,9 +178,7 @@ impl Locator {
     /// Returns whether the store lacks a blob, and has no failed disk with which the blob could return.
     async fn surely_lacks(&self, blob: BlobId) -> Result<bool, VelodError> {
         let velod = &self.peers.velod;
-        let is_failed_disk =
-            |(name, value): &(String, u64)| name.starts_with("store_dir_failed{") && *value > 0;
-        Ok(!velod.has(blob).await? && !velod.status().await?.gauges.iter().any(is_failed_disk))
+        Ok(!velod.has(blob).await? && !velod.has_failed_disk().await?)
     }
 
     pub(super) async fn handle_parts(&self, table: BlobId) -> Result<RetentionResponse, Failure> {

@@ -489,6 +489,12 @@ impl Velod {
         expect!(self.request(Request::Status), "status", Response::Status(status) => *status)
     }
 
+    /// Returns whether a disk of the store is out of use. The store omits its blobs, which can return with it.
+    pub(crate) async fn has_failed_disk(&self) -> Result<bool, VelodError> {
+        let gauges = self.status().await?.gauges;
+        Ok(gauges.iter().any(|(name, value)| name.starts_with("store_dir_failed{") && *value > 0))
+    }
+
     /// Returns numbers that change whenever the content of the store does.
     #[boxed]
     pub async fn count_content(&self) -> Result<Vec<u64>, VelodError> {
