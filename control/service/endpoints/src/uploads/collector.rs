@@ -311,10 +311,12 @@ impl Collector {
 
     /// Returns whether all members and the origin confirm that they lack a table, and records that.
     /// Such a version cannot be read, so it needs no pins.
-    async fn confirm_loss(&self, root: ObjectId) -> bool {
+    pub(super) async fn confirm_loss(&self, root: ObjectId) -> bool {
         let mut is_lost = self.retention.locator.all_lack_table(root.blob).await;
         if is_lost && let Some(origin) = &self.reader.transfers.origin {
-            is_lost = matches!(origin.has(&root.blob).await, Ok(false));
+            // The empty mount point of a shared folder lacks every table.
+            is_lost = self.reader.transfers.folder.confirm().await.is_ok()
+                && matches!(origin.has(&root.blob).await, Ok(false));
         }
         if is_lost {
             self.lost.lock().insert(root);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use velo_object::{BlobId, ObjectId, PACKED_FILE_BYTES, SizedBlob, Tree};
+use velo_object::{BlobId, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, Tree};
 use velo_peers::refs::{Change, RefName};
 
 use super::*;
@@ -204,4 +204,19 @@ async fn content_is_released_once_nothing_refers_to_it() {
     }
     assert_eq!(collect(&nodes[0], blobs).await, [false; 6]);
     assert!(nodes[0].velod.state.lock().upload_pins.is_empty());
+}
+
+#[tokio::test]
+async fn an_empty_mount_point_confirms_no_loss() {
+    let origin = tempfile::tempdir().expect("a folder");
+    let content = origin.path().join("velo-1");
+    std::fs::create_dir(&content).expect("a directory");
+    let (nodes, _) = cluster(1, Some(origin.path())).await;
+    let collector = &nodes[0].services.uploads.collector;
+    let root = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"a table that no node has") };
+    assert!(collector.confirm_loss(root).await);
+    std::fs::remove_dir(&content).expect("removed");
+    assert!(!collector.confirm_loss(root).await);
+    std::fs::create_dir(&content).expect("a directory");
+    assert!(collector.confirm_loss(root).await);
 }
