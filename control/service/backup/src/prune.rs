@@ -10,6 +10,7 @@ use velo_core::transfers::origin::{MAX_TABLE_BYTES, Space, SplitPack};
 use velo_object::{BlobId, Failure, FailureCode, ObjectId, ObjectKind};
 use velo_origin_client::{Ranges, RemoteError, VersionCheck, with_retries};
 use velo_peers::refs::{RefName, is_internal};
+use velo_peers::retention::MAX_LISTED_FILES;
 
 use crate::context::{Context, for_all};
 use crate::entry::{self, Entry, RECORD};
@@ -140,17 +141,17 @@ fn named_content(context: &Context, except: Option<&RefName>) -> HashMap<ObjectI
 
 /// Returns the packs and files of a named tree, unless neither a reachable node nor the origin has its table.
 async fn parts_of(context: &Context, table: BlobId) -> Result<Option<Vec<BlobId>>, Failure> {
-    if let Some(parts) = context.core.retention.locator.blobs_of(table).await {
-        return Ok(Some(parts));
-    }
-    match objects::saved_table(context, table).await {
-        Ok(tree) => {
-            let files = tree.iter().filter(|entry| entry.has_content()).map(|entry| entry.blob);
-            Ok(Some(tree.packs().map(|pack| pack.blob).chain(files).collect()))
-        }
-        Err(Failure { code: FailureCode::NotFound, .. }) => Ok(None),
-        Err(failure) => Err(failure),
-    }
+    let tree = match context.core.retention.locator.blobs_of(table).await {
+        Some(parts) if parts.len() < MAX_LISTED_FILES => return Ok(Some(parts)),
+        // The list may be cut. A member has the table, so a failure to fetch it does not mean that it is lost.
+        Some(_) => objects::table(context, table).await?,
+        None => match objects::saved_table(context, table).await {
+            Err(Failure { code: FailureCode::NotFound, .. }) => return Ok(None),
+            tree => tree?,
+        },
+    };
+    let files = tree.iter().filter(|entry| entry.has_content()).map(|entry| entry.blob);
+    Ok(Some(tree.packs().map(|pack| pack.blob).chain(files).collect()))
 }
 
 /// Returns the blobs for which a named tree may rely on the origin. An upload builds on the name's previous version without

@@ -230,6 +230,7 @@ impl Locator {
     }
 
     /// Returns the packs and files of a tree without storing its table, if a reachable member has that.
+    /// A list that reaches [`MAX_LISTED_FILES`] may be cut.
     #[boxed]
     pub async fn blobs_of(&self, table: BlobId) -> Option<Vec<BlobId>> {
         self.parts(table).await.map(|Parts { files, packed }| [files, packed].concat())
