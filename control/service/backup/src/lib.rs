@@ -178,6 +178,13 @@ impl Backups {
         Ok(removal)
     }
 
+    /// Like [`BackupService::content_of`], but waits for the origin, and fails if that cannot be listed.
+    #[boxed]
+    pub async fn list_content(&self, name: &RefName) -> Result<Vec<ObjectId>, Failure> {
+        let entries = self.0.confirmed_context().await?.own_entries(name).await?;
+        Ok(entries.iter().map(|entry| entry.id).collect())
+    }
+
     /// Saves the images that build on this content without it, so that a purge can erase it.
     #[boxed]
     pub async fn detach(&self, ids: &BTreeSet<ObjectId>) -> Result<(), Failure> {

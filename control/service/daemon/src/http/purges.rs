@@ -82,7 +82,12 @@ async fn plan(app: &App, request: &PurgeRequest, team: Option<&Team>) -> Result<
     if let Some(name) = name {
         // Objects that cannot be published are erased too.
         let _ = app.services.uploads.publish(&name).await;
-        match purges.plan(what, PurgeSubject::Name(name), team, *dry_run).await {
+        // The purge removes all entries of the name from the backup, so no later one finds a version that it misses.
+        let saved = match request.origin {
+            true => app.services.backups.list_content(&name).await.map_err(failed)?,
+            false => Vec::new(),
+        };
+        match purges.plan(what, PurgeSubject::Name(name, saved), team, *dry_run).await {
             // It may be the start of an id.
             Err(Failure { code: FailureCode::NotFound, .. }) if team.is_none() => {}
             result => return result.map_err(refusal),

@@ -392,6 +392,23 @@ async fn lists_holders_when_the_origin_fails() {
 }
 
 #[tokio::test]
+async fn only_a_purge_in_the_origin_needs_the_listing_of_the_backup() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let content = folder.path().join("velo-1");
+    std::fs::create_dir(&content).expect("a directory");
+    let (nodes, _net) = cluster(1, Some(folder.path())).await;
+    nodes[0].services.transfers.folder.confirm().await.expect("the folder is in use");
+    // The folder is now an empty mount point, whose backup may be all that knows the name.
+    std::fs::remove_dir(&content).expect("removed");
+    let caller = Caller::new(&nodes[0]);
+    for origin in [true, false] {
+        let body = format!(r#"{{"what":"saved","dry_run":true,"origin":{origin}}}"#);
+        let text = caller.request("POST", "/v1/purges", &body).await.text();
+        assert_eq!(text.contains("mount the shared folder"), origin, "{text}");
+    }
+}
+
+#[tokio::test]
 async fn the_page_needs_no_token_but_its_events_do() {
     let (nodes, _net) = cluster(2, None).await;
     let caller = Caller::new(&nodes[0]);

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use futures_util::future::join;
+use velo_core::retention::PurgeSubject;
 use velo_core::velod::fake::Net;
-use velo_object::BlobId;
+use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::membership::{Departure, Liveness, MemberRecord, Role};
 
 use super::{Node, cluster};
@@ -102,4 +103,13 @@ async fn a_member_of_0_17_confirms_no_loss_until_its_upgrade() {
     assert!(!confirms_loss(&nodes[0]).await);
     nodes[0].learn_record(&nodes[1], software(Role::Permanent, Departure::None), false).await;
     assert!(confirms_loss(&nodes[0]).await);
+}
+
+#[tokio::test]
+async fn a_purge_takes_the_listed_versions_that_no_node_finds() {
+    let (nodes, _net) = cluster(1, None).await;
+    let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"only the backup lists it") };
+    let subject = PurgeSubject::Name("saved".parse().expect("a name"), vec![id]);
+    let plan = nodes[0].services.retention.purges.plan("saved", subject, None, true).await.expect("a plan");
+    assert_eq!(Vec::from_iter(plan.ids), [id]);
 }

@@ -26,8 +26,8 @@ const MAX_REMOVALS: usize = 8;
 
 /// The content that a user wants to erase.
 pub enum PurgeSubject {
-    /// Everything that a name has had.
-    Name(RefName),
+    /// Everything that a name has had, including these versions from its backup.
+    Name(RefName, Vec<ObjectId>),
     /// Some content, with the name as whose version it was given.
     Content(ObjectId, Option<RefName>),
 }
@@ -192,8 +192,9 @@ pub(super) async fn prepare(
     plan.gather(|node| async move { context.synchronise(node).await.then_some(()) }, drop).await;
     let mut remains = Remains::default();
     plan.order.target = match subject {
-        PurgeSubject::Name(name) => {
+        PurgeSubject::Name(name, saved) => {
             remains = search::remains(context, &name, None).await?;
+            remains.ids.extend(saved);
             plan.gather(|node| remains_on(context, node, &name), |other| remains.merge(other)).await;
             if remains.ids.is_empty() && !remains.has_uploads {
                 return Err(Failure::new(FailureCode::NotFound, RefError::Absent(name.into())));
