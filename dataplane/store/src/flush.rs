@@ -132,7 +132,8 @@ mod tests {
         assert_eq!((remaining_flushes(100, true), remaining_flushes(100, false)), (1, 100));
     }
 
-    /// An ext4 file system whose backing image runs out of space.
+    /// An ext4 file system whose backing image runs out of space. It has no journal, because a failed write of that
+    /// makes every later flush fail.
     struct FailingDisk(tempfile::TempDir);
 
     impl FailingDisk {
@@ -149,7 +150,11 @@ mod tests {
             };
             let mounted = run("mount", &["-t", "tmpfs", "-o", "size=12m", "tmpfs"], &[&small])
                 && File::create(&image).and_then(|file| file.set_len(64 << 20)).is_ok()
-                && run("mkfs.ext4", &["-q", "-E", "lazy_itable_init=0,nodiscard"], &[&image])
+                && run(
+                    "mkfs.ext4",
+                    &["-q", "-O", "^has_journal", "-E", "lazy_itable_init=0,nodiscard"],
+                    &[&image],
+                )
                 && run("mount", &["-o", "loop"], &[&image, &files]);
             mounted.then_some(disk)
         }
