@@ -63,8 +63,8 @@ pub fn velo_executable() -> PathBuf {
         return path.into();
     }
     let own = std::env::current_exe().expect("a program has a path");
-    // target/PROFILE/velo-benches, or target/PROFILE/deps/TEST.
-    let beside = own.ancestors().skip(1).take(2).map(|dir| dir.join("velo"));
+    // target/PROFILE/velo-benches, or target/PROFILE/build/CRATE/HASH/out/TEST.
+    let beside = own.ancestors().skip(1).take(5).map(|dir| dir.join("velo"));
     beside.into_iter().find(|path| path.is_file()).unwrap_or_else(|| {
         panic!("velo is not built beside {}: run `cargo build --workspace` (tests/run does)", own.display())
     })

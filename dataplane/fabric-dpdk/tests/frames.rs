@@ -176,7 +176,7 @@ fn memif_without_root() {
     let folder = tempfile::tempdir_in("/tmp").expect("a folder");
     fs::set_permissions(&folder, Permissions::from_mode(0o755)).expect("ours");
     let own = env::current_exe().expect("a test has a path");
-    let mut plugins = own.ancestors().skip(1).take(2).map(|dir| dir.join("libvelo_fabric_dpdk.so"));
+    let mut plugins = own.ancestors().skip(1).take(5).map(|dir| dir.join("libvelo_fabric_dpdk.so"));
     let mut install = Command::new("install");
     install.arg(&own).args(plugins.find(|plugin| plugin.exists())).arg(folder.path());
     assert!(install.status().expect("install runs").success());

@@ -134,10 +134,17 @@ fn keeping_signal_handlers<T>(load: impl FnOnce() -> T) -> T {
 
 fn default_search_paths(file: &str) -> Vec<PathBuf> {
     let Ok(executable) = env::current_exe() else { return vec![file.into()] };
-    // The parent directory is for tests and examples, and `lib/velo` is for packages.
-    let parent_dirs: Vec<&Path> = executable.ancestors().skip(1).take(2).collect();
-    let beside = parent_dirs.iter().map(|dir| dir.join(file));
-    beside.chain(parent_dirs.last().map(|dir| dir.join("lib/velo").join(file))).collect()
+    // Cargo puts a test into PROFILE/build/CRATE/HASH/out, and the plugins into PROFILE.
+    let dirs: Vec<&Path> = executable.ancestors().skip(1).collect();
+    if let [out, _, _, build, profile, ..] = dirs[..]
+        && out.ends_with("out")
+        && build.ends_with("build")
+    {
+        return vec![profile.join(file)];
+    }
+    // The parent directory is for examples, and `lib/velo` is for packages.
+    let beside = dirs.iter().take(2).map(|dir| dir.join(file));
+    beside.chain(dirs.iter().take(2).next_back().map(|dir| dir.join("lib/velo").join(file))).collect()
 }
 
 /// Formats an error with all its sources.
