@@ -19,17 +19,19 @@ const LOGIN: &str = "alice:secret";
 
 /// Starts a token server that gives `public` to everybody and `private` to Alice. Returns the section `auth`.
 fn token_server(registry: &Registry) -> Value {
-    let certified = rcgen::generate_simple_self_signed(["tokens".to_owned()]).expect("a certificate");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
+    let certificate = rcgen::CertificateParams::new(["tokens".to_owned()]).expect("a name");
+    let certificate = certificate.self_signed(&key).expect("a certificate");
     let bundle = registry.dir.path().join("tokens.pem");
-    fs::write(&bundle, certified.cert.pem()).expect("written");
-    let key = certified.signing_key.serialize_der();
+    fs::write(&bundle, certificate.pem()).expect("written");
+    let key = key.serialize_der();
     let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &key).expect("a key");
     let [anonymous, alice] = [&["public"][..], &["public", "private"]].map(|names| {
         let access: Vec<_> = names
             .iter()
             .map(|name| json!({ "type": "repository", "name": name, "actions": ["pull"] }))
             .collect();
-        let header = json!({ "typ": "JWT", "alg": "ES256", "x5c": [STANDARD.encode(certified.cert.der())] });
+        let header = json!({ "typ": "JWT", "alg": "ES256", "x5c": [STANDARD.encode(certificate.der())] });
         let claims = json!({ "iss": "tests", "aud": "registry", "exp": u32::MAX, "access": access });
         let signed = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let signature = key.sign(&SystemRandom::new(), signed.as_bytes()).expect("signed");
