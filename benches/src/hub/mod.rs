@@ -63,7 +63,7 @@ impl Client {
             client.env("HF_ENDPOINT", format!("http://{server}")).env("HF_HUB_DISABLE_PROGRESS_BARS", "1");
             client.env("HF_HUB_DISABLE_TELEMETRY", "1").env("HF_HUB_DISABLE_UPDATE_CHECK", "1");
             client.env("HF_HUB_DISABLE_XET", if protocol == Protocol::Http { "1" } else { "0" });
-            let output = client.output()?;
+            let output = client.env_remove("HF_HUB_ETAG_TIMEOUT").output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             stdout = String::from_utf8(output.stdout)?;
             Ok(())

@@ -66,7 +66,11 @@ fn a_model_is_placed_in_the_cache_of_the_client_and_is_on_the_disk_once() {
     let sent = upstream.sent_bytes.load(Ordering::Relaxed);
     let run = |endpoint: &str, offline: &str| {
         let mut client = std::process::Command::new(&python);
-        client.args(["-c", OFFLINE]).env("HF_HOME", &home).env("HF_ENDPOINT", endpoint);
+        client
+            .args(["-c", OFFLINE])
+            .env("HF_HOME", &home)
+            .env("HF_ENDPOINT", endpoint)
+            .env_remove("HF_HUB_ETAG_TIMEOUT");
         let output = client.env("HF_HUB_OFFLINE", offline).output().expect("the client starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).trim().to_owned()

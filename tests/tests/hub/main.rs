@@ -142,6 +142,8 @@ fn with_client(
     ] {
         command.env(name, value);
     }
+    // The host's timeout is for another server, and the client fails on one of many days.
+    command.env_remove("HF_HUB_ETAG_TIMEOUT");
     command.env_remove("HF_TOKEN").output().expect("the client starts")
 }
 
