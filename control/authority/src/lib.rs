@@ -337,8 +337,8 @@ mod tests {
         let mut forged = csr.der().to_vec();
         *forged.last_mut().expect("bytes") ^= 1;
         assert!(authority.issue(&forged, CERTIFICATE_LIFETIME).is_err(), "invalid CSR signature");
-        let p256 = rcgen::KeyPair::generate().expect("a key");
-        let csr = rcgen::CertificateParams::default().serialize_request(&p256).expect("a request");
+        let ecdsa = rcgen::KeyPair::generate().expect("a key");
+        let csr = rcgen::CertificateParams::default().serialize_request(&ecdsa).expect("a request");
         assert!(authority.issue(csr.der(), CERTIFICATE_LIFETIME).is_err(), "another kind of key");
         assert!(authority.issue(b"garbage", CERTIFICATE_LIFETIME).is_err());
     }
