@@ -299,6 +299,7 @@ impl Model {
         self.claims.retain(|claim| claim.owner != Owner::Version(name));
         self.names.policies.write(name, None, Outcome::Unknown);
         self.purging.extend((outcome == Outcome::Unknown).then_some(name));
+        self.has_waiting_purge |= waits_for_absent && outcome == Outcome::Unknown;
         // The versions may have left the history, so the name neither surely keeps nor surely purges them.
         for version in self.names.versions.iter_mut().filter(|version| version.name == name) {
             version.outcome = Outcome::Unknown;

@@ -98,6 +98,8 @@ pub struct Model {
     pub racing: Vec<(Name, Item)>,
     /// The names with an unconfirmed purge since the cluster last settled.
     pub purging: BTreeSet<Name>,
+    /// Whether one of those purges has `--wait-for-absent`. It waits for a lost node until that is revoked.
+    pub has_waiting_purge: bool,
     /// The number of times that the cluster has settled.
     pub period: usize,
 }
@@ -182,6 +184,7 @@ impl Model {
         }
         self.fleet.recent_losses = 0;
         self.purging.clear();
+        self.has_waiting_purge = false;
         self.spared.clear();
         self.period += 1;
     }

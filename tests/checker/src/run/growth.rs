@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use velo_api::{PeerState, PeerView, RefView};
+use velo_api::RefView;
 
 use super::{Run, backup};
 use crate::client;
@@ -29,11 +29,7 @@ pub(super) async fn repeat_job<W: World>(run: &mut Run<'_, W>) -> Result<()> {
     let nodes = run.model.fleet.counting();
     let Some(&node) = nodes.first().filter(|_| run.model.fleet.has_ample_space()) else { return Ok(()) };
     // The manual's step for a lost node. Until then, it may return with any content.
-    let peers: Vec<PeerView> = run.api(node).get("peers").await?;
-    for lost in peers.iter().filter(|peer| peer.state != PeerState::Alive) {
-        // The node may be revoked already.
-        let _ = run.api(run.model.fleet.authority).post("cluster/revoke", json!({ "node": lost.node })).await;
-    }
+    run.revoke_former_nodes().await?;
     perform(run, node, Action::Keep { names: PREFIX, rule: Some(Rule { versions: 2, age_ms: 0 }) }).await?;
     run.api(node).set(&format!("backup/policies/{PREFIX}"), Some(json!({ "ack": true }))).await?;
 

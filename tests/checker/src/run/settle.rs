@@ -26,6 +26,8 @@ const DEADLINE: Duration = Duration::from_secs(180);
 const RECOVERY_MS: u64 = REPAIR_AFTER.as_millis() as u64 + oracle::DETECTION_MS;
 /// The time that a new rule or policy gets to pin its copies. Until then, the pins of other owners can pass for them.
 const PLACEMENT_MS: u64 = 5000;
+/// The time that a purge gets to continue after the revocation of the nodes that it waits for.
+const PURGE_DELAY: Duration = Duration::from_secs(20);
 
 /// The settings that one node lists. They show which of several uncertain writes has won.
 #[derive(Debug, PartialEq, Eq)]
@@ -91,6 +93,11 @@ impl<W: World> Run<'_, W> {
         let recovered_ms = self.model.fleet.last_fault_ms + RECOVERY_MS;
         let recovered_ms = recovered_ms.max(self.model.last_setting_ms + PLACEMENT_MS);
         sleep(Duration::from_millis(recovered_ms.saturating_sub(self.world.now_ms()).max(1000))).await;
+        if self.model.has_waiting_purge {
+            self.wait_for_agreement().await?;
+            self.revoke_former_nodes().await?;
+            sleep(PURGE_DELAY).await;
+        }
         let listing = self.wait_for_agreement().await?;
         self.revoke_lost_voters().await?;
         self.check_claims(occasion).await?;
@@ -139,6 +146,17 @@ impl<W: World> Run<'_, W> {
             let request = json!({ "node": voter.node });
             let result = self.api(self.model.fleet.authority).post("cluster/revoke", request).await;
             self.log(format!("  the lost voter {} is revoked: {result:?}", voter.name));
+        }
+        Ok(())
+    }
+
+    /// Follows the manual for all nodes that are lost or have left: it revokes them. The others must see each other.
+    pub(super) async fn revoke_former_nodes(&mut self) -> Result<()> {
+        let peers: Vec<PeerView> = self.api(self.model.fleet.authority).get("peers").await?;
+        for peer in peers.iter().filter(|peer| !matches!(peer.state, PeerState::Alive | PeerState::Revoked)) {
+            let request = json!({ "node": peer.node });
+            let result = self.api(self.model.fleet.authority).post("cluster/revoke", request).await;
+            self.log(format!("  the former node {} is revoked: {result:?}", peer.name));
         }
         Ok(())
     }
