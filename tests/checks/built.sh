@@ -86,6 +86,7 @@ checker() {
     1000893116 # A lost node keeps the collector of uploads from releasing anything.
     657708546  # The backup has diverged versions of a purged name.
     3596825557 # A purge waits for a lost node while another one leaves.
+    3897967106 # All nodes change their identity in gossip at once.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

@@ -213,6 +213,13 @@ impl World {
         self.members[node_index].frozen_until = self.queue.now() + duration;
     }
 
+    /// Gives a node a new identity in gossip, as when it hears that it counts as down.
+    pub fn renew(&mut self, node_index: usize, generation: u64) {
+        let now = self.base + self.queue.now();
+        self.members[node_index].machine.renew(now, generation);
+        self.drain_outputs(node_index);
+    }
+
     /// Partitions the network into two sides.
     pub fn cut(&mut self, side: impl Fn(usize) -> bool) {
         self.sides = Some((0..self.members.len()).map(side).collect());

@@ -48,6 +48,17 @@ fn a_partition_heals_within_fifteen_seconds() {
 }
 
 #[test]
+fn gossip_continues_after_all_nodes_change_their_identity_at_once() {
+    for seed in 0..seeds() {
+        let mut world = World::new(Scenario::datacentre(NODES, seed));
+        assert!(world.run_until_agreed(Duration::from_secs(60)).is_some());
+        (0..NODES).for_each(|node_index| world.renew(node_index, 100));
+        world.crash(3);
+        assert!(world.run_until_agreed(Duration::from_secs(60)).is_some(), "seed {seed}");
+    }
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     let run = |seed| {
         let mut world = World::new(Scenario::datacentre(NODES, seed));

@@ -473,6 +473,11 @@ impl Machine {
         if let Err(error) = action(&mut self.foca, &mut self.runtime) {
             tracing::debug!(%error, "gossip: {operation}");
         }
+        // A change of identity stops foca's timers until it applies updates. No update may ever arrive, because members
+        // that have changed theirs too ignore this node's gossip. An empty list of updates restarts the timers.
+        if let Err(error) = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime) {
+            tracing::debug!(%error, "gossip: resuming");
+        }
         while let Some((after, timer)) = self.runtime.to_schedule() {
             if matches!(timer, Timer::ChangeSuspectToDown { .. }) {
                 self.suspects_until = Some(now + after);
