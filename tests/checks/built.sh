@@ -87,6 +87,7 @@ checker() {
     657708546  # The backup has diverged versions of a purged name.
     3596825557 # A purge waits for a lost node while another one leaves.
     3897967106 # All nodes change their identity in gossip at once.
+    3897966460 # A team above its quota restores the loser of a conflict.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

@@ -138,6 +138,20 @@ impl History {
         values
     }
 
+    /// Returns whether this node knows of a write that gave a name this content. That includes the losing sides of
+    /// conflicts, which [`Self::local`] omits.
+    pub fn was_written(&self, name: &RefName, id: ObjectId) -> bool {
+        let has_id = |value: &Value| value.id == Some(id);
+        // A version moves from its record to the queue, and then to the archive. The lookups follow that order.
+        let is_recorded = self.refs.lock().get(name).is_some_and(|state| {
+            state.current.record.values.iter().any(has_id)
+                || state.losers().iter().any(|loser| loser.values.iter().any(has_id))
+        });
+        is_recorded
+            || self.replaced.dropped.lock().iter().any(|(other, value)| other == name && has_id(value))
+            || self.archive.lock().get(name).is_some_and(|versions| versions.values().any(has_id))
+    }
+
     /// Returns whether a name may have earlier versions that this node does not know.
     pub fn may_lack_versions(&self, name: &RefName) -> bool {
         !is_whole(&self.local(name))

@@ -175,7 +175,7 @@ impl Puts {
             return Ok(Charge::default());
         }
         let files = self.files_of(id).await?;
-        if self.services.retention.history.local(name).iter().all(|value| value.id != Some(id)) {
+        if !self.services.retention.history.was_written(name, id) {
             let roots = self.services.velod.owners_of(&[id]).await?;
             if roots.iter().flat_map(|root| root.owners()).any(|owner| owner.name() == Some(name.as_str())) {
                 return Ok(quotas.admit_pinned(name, id, files).await?);
