@@ -29,6 +29,17 @@ fn service(backend: &Arc<Mutex<Option<SocketAddr>>>) -> String {
 }
 
 #[test]
+fn a_node_is_ready_only_when_the_member_that_admitted_it_knows_it() {
+    let mut cluster = Cluster::start(1);
+    for count in 2..=4 {
+        cluster.join(&Settings::default());
+        for node in [&cluster.nodes[0], &cluster.nodes[count - 1]] {
+            assert_eq!(node.json(&["peers"])["peers"].as_array().map(Vec::len), Some(count));
+        }
+    }
+}
+
+#[test]
 fn members_find_each_other_after_all_addresses_have_changed() {
     let mut cluster = Cluster::start(1);
     let mut host = Node::new(&cluster.path("host"), &Settings::default());

@@ -185,8 +185,17 @@ async fn serve(
 
     // Other nodes may connect as soon as readiness is reported, so peer requests must be served first.
     let gossip = GossipPort { socket: Box::new(gossip_socket), duplicates: Some(duplicate_prober) };
+    let start = async {
+        // This is read first, because the loops fetch the members' records.
+        let admitter = services.sync.unmet_admitter();
+        start_node(Arc::clone(&services) as _, supervisor, Some(gossip), Selection::All).await?;
+        if let Some(admitter) = admitter {
+            services.sync.introduce(admitter).await;
+        }
+        anyhow::Ok(())
+    };
     tokio::select! {
-        result = start_node(Arc::clone(&services) as _, supervisor, Some(gossip), Selection::All) => result?,
+        result = start => result?,
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
     }
     spawn_loop("heap_trim", &(), |()| trim_memory_loop());

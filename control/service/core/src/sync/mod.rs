@@ -39,6 +39,9 @@ const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The time for which a node that has just joined tries to reach the member that admitted it.
+const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The time between two synchronisations: normally, and while the gossip key or records of live members are missing.
 const SYNC_INTERVAL: Duration = Duration::from_secs(4);
 const QUICK_INTERVAL: Duration = Duration::from_millis(300);
@@ -283,6 +286,27 @@ impl AntiEntropy {
             if is_done() {
                 return;
             }
+        }
+    }
+
+    /// Returns the member that admitted this node, until this node has the record of any other.
+    pub fn unmet_admitter(&self) -> Option<NodeId> {
+        let admitter = self.cluster.profile.seeds.first()?.node;
+        let is_alone = self.cluster.roster().iter().all(|entry| entry.member.node() == self.cluster.node);
+        (is_alone && self.cluster.unknown_seeds().contains(&admitter)).then_some(admitter)
+    }
+
+    /// Exchanges the members with the node that admitted this one. A script that has just joined a node often
+    /// continues there, with a command that needs the new member.
+    #[boxed]
+    pub async fn introduce(&self, admitter: NodeId) {
+        let exchange = async {
+            while self.sync_members(admitter, &self.summary()).await.is_err() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        };
+        if tokio::time::timeout(INTRODUCTION_TIMEOUT, exchange).await.is_err() {
+            tracing::info!("the member that admitted this node does not respond; continuing without it");
         }
     }
 
