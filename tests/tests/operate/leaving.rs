@@ -215,3 +215,24 @@ fn the_cache_of_a_short_lived_node_is_no_copy_of_an_upload() {
     cluster.nodes[1].ok(&["get", "run:1", text(&cluster.path("copy"))]);
     assert!(stderr(&cluster.nodes[0], &["drain"], 0).contains("run:1"));
 }
+
+#[test]
+fn a_strict_leave_waits_until_uploads_have_the_copies_of_their_policy() {
+    let mut cluster = Cluster::start_with(2, &bucket::settings());
+    let node = &cluster.nodes[1];
+    node.ok(&["replicate", "run:1", "--follow", "--copies", "2"]);
+    bucket::put(node, "run:1/object", &vec![1; 300_000]);
+    let mut command = node.command(&["-q", "drain", "--move", "--strict"]).spawn().expect("it starts");
+    // The policy of the published version is reported too, but covers no object that is still to be published.
+    wait_until("the uploads lack a copy", || {
+        let remaining = node.json(&["status"]).to_string();
+        remaining.contains("the uploads to run:1") && remaining.contains("1 of 2 copies")
+    });
+    assert_eq!(state(node), "moving");
+    command.kill().and_then(|()| command.wait()).expect("it ends");
+
+    cluster.join(&bucket::settings());
+    wait_until("it has finished", || state(&cluster.nodes[1]) == "finished");
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    assert_eq!(bucket::get(&cluster.nodes[2], "run:1/object"), Some(vec![1; 300_000]));
+}

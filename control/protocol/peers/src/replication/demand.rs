@@ -101,7 +101,7 @@ impl Demand {
     }
 
     /// Returns how many of the required copies these members provide.
-    fn provided_by<'a>(&self, members: impl Iterator<Item = &'a Member>) -> u16 {
+    pub fn provided_by<'a>(&self, members: impl Iterator<Item = &'a Member>) -> u16 {
         let members = Vec::from_iter(members);
         let zones = self.requirement().into_iter().flat_map(|requirement| &requirement.zones);
         let lacking = zones.map(|(zone, copies)| {

@@ -21,4 +21,18 @@ impl Outcome {
             Err(error) => self.remaining.push(Remainder::blocked(what, error)),
         }
     }
+
+    /// Records that too few nodes remain for a policy. `copies` describes those that exist. Only a strict leave waits
+    /// for more nodes.
+    pub fn record_shortage(&mut self, what: impl ToString, copies: &str, reason: &str, is_strict: bool) {
+        let shortage = Remainder::blocked(
+            what,
+            format!("{copies}, and too few nodes remain ({reason}): add one, or change the policy"),
+        );
+        if is_strict {
+            self.remaining.push(shortage);
+        } else {
+            self.warnings.push(shortage.to_string());
+        }
+    }
 }

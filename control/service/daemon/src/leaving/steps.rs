@@ -43,8 +43,10 @@ impl Steps {
             progress.record(Step::Policies, self.policies(options.strict, &mut last).await);
             progress.record(Step::Roots, self.content(last, progress).await);
         };
-        let uploads =
-            async { progress.record(Step::Uploads, self.uploads.hand_over().await.map_err(Failure::from)) };
+        let uploads = async {
+            progress
+                .record(Step::Uploads, self.uploads.hand_over(options.strict).await.map_err(Failure::from))
+        };
         let repositories =
             async { progress.record(Step::Repositories, Ok(self.repositories.succession.hand_over().await)) };
         tokio::join!(content, uploads, repositories);
@@ -74,7 +76,7 @@ impl Steps {
             hand_over_archive(&self.core, &self.roots).await;
             flushed
         };
-        let (roots, uploads) = tokio::join!(roots, self.uploads.hand_over());
+        let (roots, uploads) = tokio::join!(roots, self.uploads.hand_over(false));
         uploads?.remaining.first().map_or(roots, |first| Err(Failure::unavailable(first)))
     }
 
@@ -97,17 +99,9 @@ impl Steps {
                 outcome.remaining.push(Remainder::moving(what, "another node is fetching it"));
                 continue;
             }
-            let shortage = Remainder::blocked(
-                what,
-                format!("{copies}, and too few nodes remain ({reason}): add one, or change the policy"),
-            );
-            if is_strict {
-                outcome.remaining.push(shortage);
-                continue;
-            }
-            outcome.warnings.push(shortage.to_string());
+            outcome.record_shortage(what, &copies, &reason, is_strict);
             // A stuck copy gets one more attempt, which also names the obstacle.
-            if last_copy.is_some() {
+            if last_copy.is_some() && !is_strict {
                 last.others
                     .entry(id)
                     .or_default()

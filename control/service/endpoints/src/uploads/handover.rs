@@ -11,7 +11,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use velo_api::{Reason, StoredItem};
 use velo_core::Core;
 use velo_core::leaving::{Outcome, Roots, Successors, ensure_staying};
-use velo_core::replication::Rollouts;
+use velo_core::replication::{Replication, Rollouts};
 use velo_core::retention::Retention;
 use velo_http_server::content::as_blob;
 use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, SizedBlob};
@@ -19,6 +19,7 @@ use velo_order::Order as _;
 use velo_peers::leaving::{LeavingRequest, MAX_VERSIONS};
 use velo_peers::messages::PeerRequest;
 use velo_peers::refs::RefName;
+use velo_peers::replication::{Demand, Member};
 use velo_peers::uploads::{
     MAX_BATCH_BLOBS, MAX_BATCH_RECORDS, Record, Reservation, Timestamp, UploadRequest, UploadResponse,
 };
@@ -48,6 +49,7 @@ struct Held {
 pub struct Handover {
     reader: Arc<ObjectReader>,
     pins: Arc<Pins>,
+    replication: Arc<Replication>,
     retention: Arc<Retention>,
     rollouts: Arc<Rollouts>,
     /// The running adoptions, by the hash of their records.
@@ -59,6 +61,7 @@ impl Handover {
         Self {
             reader,
             pins,
+            replication: Arc::clone(&core.replication),
             retention: Arc::clone(&core.retention),
             rollouts: Arc::clone(&core.rollouts),
             adoptions: PolledTasks::default(),
@@ -185,9 +188,9 @@ impl Handover {
             .read(name, |journal| journal.get(key).map(|record| Record::clone(record)))
     }
 
-    /// Has the nodes of each policy confirm the objects that are pinned here. The policy itself covers only versions.
-    pub(super) async fn confirm_policies(&self, outcome: &mut Outcome) {
-        let successors = Successors::of(&self.reader.bases.replica.cluster);
+    /// Has other nodes keep the objects that are pinned here, as their policies require. The placement itself covers
+    /// only versions.
+    pub(super) async fn confirm_policies(&self, is_strict: bool, outcome: &mut Outcome) {
         let storage = &self.reader.bases.replica.storage;
         let names = Vec::from_iter(storage.journals().iter().map(|(name, _)| name.clone()));
         for name in names {
@@ -195,16 +198,40 @@ impl Handover {
                 Vec::from_iter(journal.objects_from("").filter_map(|record| Some(record.object()?.1.blob)))
             });
             blobs.retain(|blob| self.pins.contains(blob));
-            let targets = self.rollouts.roles.copy_nodes(&name);
-            // Other nodes stand in for the targets that are down or full.
-            let mut nodes =
-                if targets.is_empty() { Vec::new() } else { successors.ranked(name.as_str(), &[]) };
-            nodes.order_by_key(|node| !targets.contains(node));
-            for _ in 0..targets.len().min(nodes.len()) {
-                let result = Successors::first(nodes.clone(), |node| self.copy(node, &blobs)).await;
-                nodes.retain(|node| result.as_ref().ok() != Some(node));
-                outcome.record(format_args!("a copy of the uploads to {name}"), 0, result);
+            for demand in self.rollouts.promised_copies(&name).iter().filter(|_| !blobs.is_empty()) {
+                let required = demand.required();
+                match self.make_copies(&name, demand, &blobs).await {
+                    Ok(counted) if counted < required => outcome.record_shortage(
+                        format_args!("the uploads to {name}"),
+                        &format!("{counted} of {required} copies are elsewhere"),
+                        "no other node that is up can keep one",
+                        is_strict,
+                    ),
+                    result => outcome.record(format_args!("a copy of the uploads to {name}"), 0, result),
+                }
             }
+        }
+    }
+
+    /// Copies blobs until a demand is met, or no successor adds to it. Returns how many of its copies exist.
+    async fn make_copies(&self, name: &RefName, demand: &Demand, blobs: &[BlobId]) -> Result<u16, Failure> {
+        let members = self.replication.members();
+        let preferred = demand.preferred(&members);
+        // Other nodes stand in for the preferred ones that are down or full.
+        let mut nodes = Successors::of(&self.reader.bases.replica.cluster).ranked(name.as_str(), &[]);
+        nodes.order_by_key(|node| !preferred.contains(node));
+        let mut holders = Vec::<&Member>::new();
+        loop {
+            let counted = demand.provided_by(holders.iter().copied());
+            nodes.retain(|node| {
+                holders.iter().all(|holder| holder.node != *node)
+                    && demand.provided_by(holders.iter().copied().chain(members.get(node))) > counted
+            });
+            if nodes.is_empty() {
+                return Ok(counted);
+            }
+            let node = Successors::first(nodes.clone(), |node| self.copy(node, blobs)).await?;
+            holders.extend(members.get(&node));
         }
     }
 

@@ -190,16 +190,17 @@ impl Uploads {
         let _ = tokio::time::timeout(timeout, self.publish_each(names)).await;
     }
 
-    /// Gives everything that this node keeps for uploads to other members.
+    /// Gives everything that this node keeps for uploads to other members. With `is_strict`, the uploads remain until
+    /// they have all copies of their policies.
     #[boxed]
-    pub async fn hand_over(&self) -> Result<Outcome, UploadError> {
+    pub async fn hand_over(&self, is_strict: bool) -> Result<Outcome, UploadError> {
         self.wait_until_ready().await?;
         let mut outcome = Outcome::default();
         // This pins the tables of the versions that other nodes have published. Its failure means that one is lost.
         if let Err(error) = self.collector.mark().await {
             outcome.warnings.push(format!("earlier versions of uploads may stay behind: {error}"));
         }
-        self.handover.confirm_policies(&mut outcome).await;
+        self.handover.confirm_policies(is_strict, &mut outcome).await;
         self.handover.move_objects(&mut outcome).await?;
         self.handover.move_versions(self.collector.roots(), &mut outcome).await?;
         Ok(outcome)

@@ -17,7 +17,7 @@ use velo_object::{Failure, NodeId, ObjectId};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{RefName, Refs};
 use velo_peers::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse, Targets};
-use velo_peers::replication::{Duty, Member, Members, Presence, Urgency};
+use velo_peers::replication::{Demand, Duty, Member, Members, Presence, Purpose, Urgency};
 use velo_runtime::{boxed, now_ms};
 
 pub use policies::{Policies, Policy};
@@ -94,6 +94,19 @@ impl Rollouts {
             }
             RolloutRequest::State(name) => RolloutResponse::State(self.local_state(&name).await?),
         })
+    }
+
+    /// Returns the demands of the policies that promise copies of each write of a name, even before it is a version.
+    pub fn promised_copies(&self, name: &RefName) -> Vec<Demand> {
+        let mut policies = self.policies.in_force(name);
+        policies.retain(|policy| policy.has_number() || policy.placement.ack > 0);
+        let demand = |Policy { placement, set_ms, .. }| Demand {
+            name: Some(name.clone()),
+            purpose: Purpose::Current,
+            placement: Arc::new(placement),
+            set_ms,
+        };
+        policies.into_iter().map(demand).collect()
     }
 
     /// Returns the recent versions of a name, the newest first. A removed name has none.

@@ -98,12 +98,6 @@ impl Roles {
         }
     }
 
-    /// Returns the members whose role for a name is [`Role::Copy`].
-    pub fn copy_nodes(&self, name: &RefName) -> Vec<NodeId> {
-        let policy = self.policies.in_force(name).into_iter().find(Policy::has_number);
-        policy.map(|policy| policy.preferred(name, &self.state.lock().members)).unwrap_or_default()
-    }
-
     /// Returns whether any policy of a name prefers this node.
     pub(crate) fn is_preferred(&self, name: &RefName) -> bool {
         matches!(self.of(name), Role::Follower | Role::Copy)
