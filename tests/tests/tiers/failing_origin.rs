@@ -111,6 +111,21 @@ fn a_purge_warns_unless_the_origin_lacks_the_content() {
 }
 
 #[test]
+fn a_purge_warns_if_the_origin_is_an_empty_mount_point() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let origin = scratch.path().join("origin");
+    fs::create_dir(&origin).expect("a directory");
+    let extra = format!("[origin]\nurl = \"file://{}\"\n", text(&origin));
+    let cluster = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
+    let node = &cluster.nodes[0];
+    random_file(&cluster.path("file"), 1, 200_000);
+    node.ok(&["put", text(&cluster.path("file")), "--name", "model", "--origin"]);
+    fs::rename(&origin, scratch.path().join("unmounted")).expect("renamed");
+    fs::create_dir(&origin).expect("a directory");
+    assert_eq!(node.json(&["purge", "model", "--dry-run"])["in_origin"], true);
+}
+
+#[test]
 fn a_removed_image_keeps_its_name_unless_the_origin_lacks_it() {
     let (cluster, origin) = start(1);
     let node = &cluster.nodes[0];

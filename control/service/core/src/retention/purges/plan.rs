@@ -303,7 +303,9 @@ async fn search_origin(context: &Context, plan: &mut PurgePlan) -> HashMap<BlobI
         blobs.extend(links.iter().filter(|link| link.target == id.blob).map(|link| link.delta));
     }
     let presence = origin.presence(blobs.clone()).await;
-    plan.in_origin = blobs.iter().any(|blob| !presence.absent.contains(blob));
+    // The empty mount point of a shared folder lacks everything.
+    plan.in_origin = blobs.iter().any(|blob| !presence.absent.contains(blob))
+        || context.transfers.folder.confirm().await.is_err();
     presence.present
 }
 
