@@ -16,6 +16,8 @@ use crate::world::{Connection, NodeIndex};
 
 /// More entries than a store of a run has.
 const LIST_LIMIT: u32 = 4096;
+/// The usual block size of a file system.
+const BLOCK_BYTES: u64 = 4096;
 
 /// The state of some content in one store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -168,10 +170,20 @@ impl Disks {
         self.produces(&deltas.chain([base]).collect(), image)
     }
 
-    /// Returns the number of pinned blobs, and the bytes of all blobs, in all stores.
-    pub fn totals(&self) -> (u64, u64) {
-        let stats = || self.stores.values().flat_map(BTreeMap::values);
-        (stats().filter(|stat| stat.pinned).count() as u64, stats().map(|stat| stat.stored_bytes).sum())
+    /// Returns the number of pinned blobs in all stores.
+    pub fn pin_count(&self) -> u64 {
+        self.stores.values().flat_map(BTreeMap::values).filter(|stat| stat.pinned).count() as u64
+    }
+
+    /// Returns the bytes that each blob takes in a store, in ascending order. They exclude the blocks in which a file
+    /// system lists the extents of a file, because their number depends on the host's other writers.
+    pub fn stored_sizes(&self) -> Vec<u64> {
+        let size = |stat: &BlobStat| {
+            stat.stored_bytes.min(stat.size_bytes.unwrap_or_default().next_multiple_of(BLOCK_BYTES))
+        };
+        let mut sizes = Vec::from_iter(self.stores.values().flat_map(BTreeMap::values).map(size));
+        sizes.sort_unstable();
+        sizes
     }
 
     pub fn has_complete_copy(&self, content: &Content) -> bool {

@@ -98,12 +98,13 @@ async fn clean_up<W: World>(run: &mut Run<'_, W>, node: NodeIndex) -> Result<Amo
     sleep(Duration::from_secs(5)).await;
     run.observe().await?;
     let names: Vec<RefView> = run.api(node).get("refs").await?;
-    let (pins, bytes) = run.model.disks.totals();
+    let sizes = run.model.disks.stored_sizes();
+    run.log(format!("  the stored blobs take {sizes:?}"));
     let objects = files_below(&run.origin_files()).len();
     Ok([
         ("names", names.len() as u64),
-        ("pins", pins),
-        ("bytes", bytes),
+        ("pins", run.model.disks.pin_count()),
+        ("bytes", sizes.iter().sum()),
         ("objects of the origin", objects as u64),
     ])
 }
