@@ -213,6 +213,11 @@ fn versions_of_other_names_are_spared_or_listed() {
     assert!(!has_secret(node) && node.run(&["get", "small", "-"]).stdout == small);
 }
 
+fn wait_for_voters(cluster: &Cluster) {
+    let voter_count = |node: &Node| node.json(&["ref", "voters"])["voters"].as_array().map(Vec::len);
+    wait_until("all nodes vote", || cluster.nodes.iter().all(|node| voter_count(node) == Some(3)));
+}
+
 fn is_confirmed(node: &Node) -> bool {
     let status = node.json(&["purge", "--status"]);
     status["purges"][0]["nodes"].as_array().expect("a purge").iter().all(|node| node["state"] == "erased")
@@ -228,8 +233,7 @@ fn a_purge_needs_a_majority_and_spares_what_a_minority_has_acknowledged() {
     };
     let cluster = Cluster::within(&hub.ends, &Settings::default());
     let [majority, _, minority] = &cluster.nodes[..] else { unreachable!() };
-    let voter_count = |node: &Node| node.json(&["ref", "voters"])["voters"].as_array().map(Vec::len);
-    wait_until("all nodes vote", || cluster.nodes.iter().all(|node| voter_count(node) == Some(3)));
+    wait_for_voters(&cluster);
     let ids = [1, 2, 3].map(|seed| put(&cluster, majority, "model", seed));
     cluster.wait_for_names("");
 
@@ -247,6 +251,80 @@ fn a_purge_needs_a_majority_and_spares_what_a_minority_has_acknowledged() {
     assert!(!has_secret(minority) && !majority.json(&["ls", "--all"]).to_string().contains(&ids[0]));
     assert_content(&cluster, minority, "best", 3);
     assert_content(&cluster, minority, &ids[1], 2);
+}
+
+/// A node that is cut off takes an upload, and publishes it with the objects that the other side purges.
+fn purge_uploads_in_a_partition(publishes_first: bool) {
+    let hub = match Hub::new(3) {
+        Ok(hub) => hub,
+        Err(error) => {
+            return skip(&format!("a purge in a partition: there are no network namespaces: {error}"));
+        }
+    };
+    let cluster = Cluster::within(&hub.ends, &bucket::settings());
+    let [majority, _, minority] = &cluster.nodes[..] else { unreachable!() };
+    wait_for_voters(&cluster);
+    let upload = |key: &str, content: &[u8]| hub.ends[2].run(|| bucket::put(minority, key, content));
+    majority.ok(&["ref", "keep", "run:1", "--versions", "9"]);
+    upload("run:1/small", &secret(100));
+    upload("run:1/large", &secret(300_000));
+    minority.ok(&["stat", "run:1"]);
+    cluster.wait_for_names("");
+
+    hub.set_disconnected(2, true).expect("disconnected");
+    let publish = || {
+        upload("run:1/notes", b"these are new");
+        minority.ok(&["stat", "run:1"]);
+    };
+    if publishes_first {
+        publish();
+    }
+    purge(majority, &["run:1", "--yes", "--wait", "0s"], 4);
+    if !publishes_first {
+        publish();
+    }
+    upload("run:1/later", b"this follows the purge");
+    minority.ok(&["stat", "run:1"]);
+    hub.set_disconnected(2, false).expect("connected");
+
+    wait_until("no node has the secret", || cluster.nodes.iter().all(|node| !has_secret(node)));
+    cluster.wait_for_names("");
+    let copy = cluster.path("copy");
+    majority.ok(&["get", "run:1", text(&copy)]);
+    assert_eq!(std::fs::read(copy.join("later")).expect("read"), b"this follows the purge");
+    assert_eq!(copy.join("notes").exists(), !publishes_first);
+    assert!(!copy.join("small").exists() && !copy.join("large").exists());
+}
+
+#[test]
+fn a_cut_off_node_keeps_no_purged_upload_that_it_has_published_before_the_purge() {
+    purge_uploads_in_a_partition(true);
+}
+
+#[test]
+fn a_cut_off_node_keeps_no_purged_upload_that_it_has_published_after_the_purge() {
+    purge_uploads_in_a_partition(false);
+}
+
+#[test]
+fn a_purge_that_waits_for_a_lost_node_holds_only_the_pins_that_it_has_observed() {
+    let mut cluster = Cluster::start(3);
+    wait_for_voters(&cluster);
+    let file = cluster.path("file");
+    std::fs::write(&file, secret(300_000)).expect("written");
+    let id = cluster.nodes[1].ok(&["put", text(&file)]).trim().to_owned();
+    cluster.nodes[2].kill();
+    let [stays, leaves, _] = &cluster.nodes[..] else { unreachable!() };
+    purge(stays, &[&id, "--yes", "--wait-for-absent", "--wait", "0s"], 4);
+    wait_until("the purge waits", || {
+        on(&stays.json(&["purge", "--status"])["purges"][0], leaves).to_string().contains("does not respond")
+    });
+    purge(stays, &[&id, "--yes", "--wait", "0s"], 4);
+    wait_until("the second purge has erased it", || !has_secret(leaves));
+
+    leaves.ok(&["put", text(&file)]);
+    leaves.ok(&["drain", "--move"]);
+    assert!(has_secret(stays));
 }
 
 #[test]

@@ -130,26 +130,7 @@ impl RootHandover {
         let counts = &self.retention.copies.count(&Vec::from_iter(roots.keys().copied()), 1).await;
         roots.retain(|id, owners| !is_confirmed(id, owners) || counts[id].counted().next().is_none());
         let give = |(id, owners): (ObjectId, Vec<Owner>)| async move {
-            // A pin whose content is lost, or has been removed meanwhile, must not hold the node for ever.
-            let result = match self.retention.copies.is_available(id).await {
-                // The successor would regard its pin as newer than the purge.
-                Ok(true) if self.retention.purges.is_undecided(id) => {
-                    Err(Failure::unavailable("it is being purged: see `velo purge --status`"))
-                }
-                Ok(true) => {
-                    self.move_root(successors, id, owners, counts[&id].complete().collect()).await.map(Some)
-                }
-                Ok(false) => match self.retention.locator.has_local_files(id).await {
-                    Ok(false) => Ok(None),
-                    Ok(true) => Err(Failure::unavailable(format!(
-                        "no reachable node has all of its files, and the intact ones would go with this node: put it \
-                         again, or save them with `velo get --include` and run `velo rm {id}`"
-                    ))),
-                    Err(error) => Err(error.into()),
-                },
-                Err(error) => Err(error.into()),
-            };
-            (id, result)
+            (id, self.move_intact(successors, id, owners, counts[&id].complete().collect()).await)
         };
         let mut results = stream::iter(roots.clone()).map(give).buffer_unordered(CONCURRENT_ROOTS);
         let mut outcome = Outcome::default();
@@ -216,6 +197,30 @@ impl RootHandover {
             }
         }
         silent.is_empty()
+    }
+
+    /// Moves a root, unless no part of its content is left. Such a pin must not hold the node for ever.
+    async fn move_intact(
+        &self,
+        successors: &Successors,
+        id: ObjectId,
+        owners: Vec<Owner>,
+        holders: Vec<NodeId>,
+    ) -> Result<Option<NodeId>, Failure> {
+        if !self.retention.copies.is_available(id).await? {
+            if !self.retention.locator.has_local_files(id).await? {
+                return Ok(None);
+            }
+            return Err(Failure::unavailable(format!(
+                "no reachable node has all of its files, and the intact ones would go with this node: put it again, or \
+                 save them with `velo get --include` and run `velo rm {id}`"
+            )));
+        }
+        // The successor would regard its pin as newer than the purge.
+        if self.retention.purges.is_undecided(id).await? {
+            return Err(Failure::unavailable("it is being purged: see `velo purge --status`"));
+        }
+        self.move_root(successors, id, owners, holders).await.map(Some)
     }
 
     async fn move_root(

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_order::Order as _;
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
-use velo_peers::refs::{HISTORY, RefName, Refs, Value};
+use velo_peers::refs::{ConflictStatus, HISTORY, RefName, Refs, Value};
 use velo_peers::retention::{RetentionRequest, RetentionResponse, Rule};
 use velo_peers::versions::{published, target_prefix};
 use velo_runtime::boxed;
@@ -243,8 +243,9 @@ impl History {
         let refs = self.refs.lock();
         let state = refs.get(name)?;
         let conflicts = state.conflicts();
+        let open = conflicts.iter().filter(|conflict| conflict.status == ConflictStatus::Open);
         (!conflicts.is_empty()).then(|| KeptByConflict {
-            losers: conflicts.iter().filter_map(|conflict| conflict.loser.id()).collect(),
+            losers: open.filter_map(|conflict| conflict.loser.id()).collect(),
             versions: state.current.record.values.iter().filter_map(|value| value.id).collect(),
         })
     }

@@ -71,20 +71,22 @@ impl Uploads {
         let reader = Arc::new(ObjectReader { bases: Arc::clone(&bases), transfers });
         let pins = Arc::new(Pins::new(velod));
         let collector = Arc::new(Collector::new(Arc::clone(&reader), Arc::clone(&pins), core));
-        let purger = Arc::new(Purger::new(Arc::clone(&bases), Arc::clone(&collector)));
+        let handover = Arc::new(Handover::new(Arc::clone(&reader), Arc::clone(&pins), core));
+        let publisher = Arc::new(Publisher::new(
+            Arc::clone(&reader),
+            Arc::clone(&pins),
+            core.rollouts.policies.clone(),
+            Arc::clone(&core.access),
+            Arc::clone(&handover),
+        ));
+        let purger =
+            Arc::new(Purger::new(Arc::clone(&bases), Arc::clone(&collector), Arc::clone(&publisher)));
         core.retention.purges.attach(Arc::<Purger>::downgrade(&purger));
         core.access.payers.attach(Arc::<Bases>::downgrade(&bases));
-        let handover = Arc::new(Handover::new(Arc::clone(&reader), Arc::clone(&pins), core));
         Ok(Arc::new(Self {
             purger,
             writer: Writer::new(Arc::clone(&bases)),
-            publisher: Arc::new(Publisher::new(
-                Arc::clone(&reader),
-                Arc::clone(&pins),
-                core.rollouts.policies.clone(),
-                Arc::clone(&core.access),
-                Arc::clone(&handover),
-            )),
+            publisher,
             collector,
             copier: Arc::new(Copier::new(Arc::clone(&reader), Arc::clone(&pins), core)),
             room: core.room.clone(),

@@ -272,14 +272,19 @@ async fn release(scope: &mut Scope<'_>) -> Result<(), Failure> {
     for (id, version) in progress.policies.iter().filter(|(id, _)| progress.roots.contains(id)) {
         search::remove_policy(context, *id, *version).await?;
     }
-    let Some((name, mark)) = order.name().and_then(|name| order.marks.get_key_value(name)) else {
-        return Ok(());
-    };
-    let is_purged = |loser: &CheckedRef| loser.record.epoch <= mark.epoch;
-    let conflicts = context.names.refs().get(name).map(|state| state.conflicts()).unwrap_or_default();
-    if conflicts.iter().any(|conflict| conflict.status == ConflictStatus::Open && is_purged(&conflict.loser))
-    {
-        context.names.mark_conflicts(name, ConflictStatus::Dismissed, is_purged).await?;
+    for (name, mark) in order.marks.iter().filter(|(name, _)| order.overrides(name)) {
+        // An open conflict keeps the uploads of its loser.
+        let is_purged = |loser: &CheckedRef| {
+            loser.record.epoch <= mark.epoch
+                && (order.name().is_some() || loser.id().is_some_and(|id| progress.roots.contains(&id)))
+        };
+        let conflicts = context.names.refs().get(name).map(|state| state.conflicts()).unwrap_or_default();
+        if conflicts
+            .iter()
+            .any(|conflict| conflict.status == ConflictStatus::Open && is_purged(&conflict.loser))
+        {
+            context.names.mark_conflicts(name, ConflictStatus::Dismissed, is_purged).await?;
+        }
     }
     Ok(())
 }

@@ -8,6 +8,7 @@
 //! | `writes`, `claims` | order the writes of names against purges |
 //! | `search`, `pins`, `scope` | find the content and its users on this node |
 //! | `eraser`, `rebuild`, `survey` | rebuild the dependent versions, release the owners, and erase the files |
+//! | `republished` | purges the versions in which a cut-off node has published purged uploads again |
 //! | `status`, `upkeep` | collect the confirmations, and complete a purge |
 //!
 //! **Invariant:** a node erases only after it has the names of a majority of the voters, and of each member that the
@@ -21,6 +22,7 @@ mod pins;
 mod plan;
 mod progress;
 mod rebuild;
+mod republished;
 mod scope;
 mod search;
 mod status;
@@ -45,7 +47,7 @@ use self::context::Context;
 pub use self::context::PurgeUploads;
 use self::log::Log;
 pub use self::plan::{PurgeError, PurgePlan, PurgeSubject};
-use self::progress::{Ledger, Stage};
+use self::progress::{Ledger, Progress, Stage};
 pub use self::team::Team;
 pub use self::writes::WriteGuard;
 use self::writes::{Write, Writes};
@@ -189,11 +191,20 @@ impl Purges {
         purged
     }
 
-    /// Returns whether a purge may still release the pins of some content on this node.
-    pub(crate) fn is_undecided(&self, id: ObjectId) -> bool {
+    /// Returns whether a purge may still release a pin of some content on this node.
+    pub(crate) async fn is_undecided(&self, id: ObjectId) -> Result<bool, VelodError> {
         let orders = self.context.log.concerning(id, None);
+        if orders.is_empty() {
+            return Ok(false);
+        }
+        let claims = pins::of(&self.context.velod, &[id].into()).await?.remove(&id).unwrap_or_default();
+        // A purge can wait for a lost node long after another one has released the pins that it has observed.
+        let may_release = |purge: &Progress| {
+            let mut observed = purge.pins.get(&id).into_iter().flatten();
+            purge.stage < Stage::Released && observed.any(|claim| claims.contains(claim))
+        };
         let ledger = self.context.ledger.lock();
-        orders.iter().any(|(number, _)| ledger.get(number).is_none_or(|purge| purge.stage < Stage::Released))
+        Ok(orders.iter().any(|(number, _)| ledger.get(number).is_none_or(may_release)))
     }
 
     /// Returns the number of purges whose content this node has released.
