@@ -118,3 +118,9 @@ def test_tied_weights_load_under_either_name(first: Node, new_name: str, names: 
         velo.load_into(id, model.state_dict(), node=first)
     with pytest.raises(velo.NotFoundError, match=r"2\.weight"):
         velo.load_model(id, model, node=first)
+
+
+def test_loaded_tensors_ignore_the_default_device(first: Node, new_name: str) -> None:
+    id = velo.publish({"layer": torch.ones(3), "empty": torch.ones(0, 3)}, new_name, node=first)
+    with torch.device("meta"):
+        assert [tensor.is_cpu for tensor in velo.load_file(id, "torch", node=first).values()] == [True, True]

@@ -196,7 +196,7 @@ def _torch() -> TensorFactory:
             message = f"this release of torch has no type {name} for {tensor.name}: install a newer one"
             raise InvalidError(message, "invalid")
         if tensor.start == tensor.end:
-            return torch.empty(shape, dtype=kind)
+            return torch.empty(shape, dtype=kind, device="cpu")
         memory = memoryview(_aligned(file, tensor, size))
         return (guarded_tensor(memory, kind) if memory.readonly else torch.frombuffer(memory, dtype=kind)).reshape(shape)
 
