@@ -3,6 +3,7 @@
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use velo_tests::content::{assert_same, random_file, same_file};
@@ -253,57 +254,64 @@ fn a_purge_needs_a_majority_and_spares_what_a_minority_has_acknowledged() {
     assert_content(&cluster, minority, &ids[1], 2);
 }
 
-/// A node that is cut off takes an upload, and publishes it with the objects that the other side purges.
-fn purge_uploads_in_a_partition(publishes_first: bool) {
-    let hub = match Hub::new(3) {
-        Ok(hub) => hub,
-        Err(error) => {
-            return skip(&format!("a purge in a partition: there are no network namespaces: {error}"));
-        }
-    };
+/// Purges the uploads of a name while their writer is cut off, and has `meanwhile` act on that node. Returns after
+/// the partition has ended.
+fn purge_uploads_in_a_partition(meanwhile: impl FnOnce(&Node)) -> Option<(Hub, Cluster)> {
+    let hub = Hub::new(3)
+        .inspect_err(|error| {
+            skip(&format!("a purge in a partition: there are no network namespaces: {error}"))
+        })
+        .ok()?;
     let cluster = Cluster::within(&hub.ends, &bucket::settings());
     let [majority, _, minority] = &cluster.nodes[..] else { unreachable!() };
     wait_for_voters(&cluster);
-    let upload = |key: &str, content: &[u8]| hub.ends[2].run(|| bucket::put(minority, key, content));
     majority.ok(&["ref", "keep", "run:1", "--versions", "9"]);
-    upload("run:1/small", &secret(100));
-    upload("run:1/large", &secret(300_000));
+    for (key, size_bytes) in [("run:1/small", 100), ("run:1/large", 300_000)] {
+        hub.ends[2].run(|| bucket::put(minority, key, &secret(size_bytes)));
+    }
     minority.ok(&["stat", "run:1"]);
     cluster.wait_for_names("");
 
     hub.set_disconnected(2, true).expect("disconnected");
-    let publish = || {
-        upload("run:1/notes", b"these are new");
-        minority.ok(&["stat", "run:1"]);
-    };
-    if publishes_first {
-        publish();
-    }
     purge(majority, &["run:1", "--yes", "--wait", "0s"], 4);
-    if !publishes_first {
-        publish();
-    }
-    upload("run:1/later", b"this follows the purge");
-    minority.ok(&["stat", "run:1"]);
+    hub.ends[2].run(|| bucket::put(minority, "run:1/later", b"this follows the purge"));
+    meanwhile(minority);
     hub.set_disconnected(2, false).expect("connected");
+    Some((hub, cluster))
+}
 
+fn assert_only_the_later_upload_stays(cluster: &Cluster) {
     wait_until("no node has the secret", || cluster.nodes.iter().all(|node| !has_secret(node)));
+    cluster.nodes[2].ok(&["stat", "run:1"]);
     cluster.wait_for_names("");
     let copy = cluster.path("copy");
-    majority.ok(&["get", "run:1", text(&copy)]);
+    cluster.nodes[0].ok(&["get", "run:1", text(&copy)]);
     assert_eq!(std::fs::read(copy.join("later")).expect("read"), b"this follows the purge");
-    assert_eq!(copy.join("notes").exists(), !publishes_first);
-    assert!(!copy.join("small").exists() && !copy.join("large").exists());
+    assert_eq!(std::fs::read_dir(copy).expect("a folder").count(), 1);
 }
 
 #[test]
-fn a_cut_off_node_keeps_no_purged_upload_that_it_has_published_before_the_purge() {
-    purge_uploads_in_a_partition(true);
+fn a_cut_off_node_does_not_publish_purged_uploads_by_itself() {
+    // This is twice the pause after which a node with a quorum publishes.
+    let wait = |_: &Node| std::thread::sleep(Duration::from_secs(4));
+    let Some((_hub, cluster)) = purge_uploads_in_a_partition(wait) else { return };
+    assert_only_the_later_upload_stays(&cluster);
+    assert!(!cluster.nodes[2].ok(&["status"]).contains("conflict"));
 }
 
 #[test]
-fn a_cut_off_node_keeps_no_purged_upload_that_it_has_published_after_the_purge() {
-    purge_uploads_in_a_partition(false);
+fn a_version_that_a_cut_off_node_was_asked_to_publish_can_be_purged_alone() {
+    let mut id = String::new();
+    let resolve = |node: &Node| {
+        id = node.json(&["stat", "run:1"])["id"].as_str().expect("an id").to_owned();
+    };
+    let Some((_hub, cluster)) = purge_uploads_in_a_partition(resolve) else { return };
+    let node = &cluster.nodes[2];
+    wait_until("the purge has reached the node", || is_confirmed(&cluster.nodes[0]));
+    assert!(has_secret(node) && node.ok(&["status"]).contains("conflict"));
+    assert!(node.json(&["stat", "run:1"])["id"] != id);
+    purge(node, &[&id, "--yes", "--wait", "2m"], 0);
+    assert_only_the_later_upload_stays(&cluster);
 }
 
 #[test]

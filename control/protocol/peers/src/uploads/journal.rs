@@ -110,12 +110,6 @@ impl Journal {
         self.publications.values().flat_map(|record| record.versions()).filter_map(|version| version.id)
     }
 
-    /// Returns the ids of the recent publications of one node.
-    pub fn published_by(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
-        let versions = self.publications.get(&node).into_iter().flat_map(|record| record.versions());
-        versions.filter_map(|version| version.id)
-    }
-
     /// Returns the record body for the next publication of `node`.
     pub fn next_publication(&self, node: NodeId, digest: u128, version: Version) -> Body {
         let earlier = self.publications.get(&node).into_iter().flat_map(|record| record.versions());

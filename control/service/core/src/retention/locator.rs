@@ -43,11 +43,6 @@ impl Parts {
         Tree::parse(bytes).ok().filter(|tree| tree.id() == table).map(|tree| Self::of(&tree))
     }
 
-    /// Returns the packs and all files.
-    pub(super) fn into_blobs(self) -> impl Iterator<Item = BlobId> {
-        self.files.into_iter().chain(self.packed)
-    }
-
     fn of(tree: &Tree<Vec<u8>>) -> Self {
         let packed = tree.packed().map(|packed| packed.entry).filter(|entry| entry.size_bytes > 0);
         Self {

@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
+use velo_core::Core;
 use velo_core::access::Access;
 use velo_core::names::ChangeError;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_core::replication::Policies;
+use velo_core::retention::Retention;
 use velo_object::{Failure, NodeId, ObjectId, ObjectKind};
 use velo_peers::refs::{Change, RefError, RefName, Value};
 use velo_peers::uploads::{Journal, Record, UploadRequest, UploadResponse, Version, coordinator};
@@ -30,7 +32,7 @@ use super::tree;
 const TICK: Duration = Duration::from_millis(500);
 /// Time without a write after which the leader publishes.
 const QUIET_TIME: Duration = Duration::from_secs(2);
-/// Maximum age of an unpublished write while uploads never pause.
+/// Maximum age of an unpublished write while uploads never pause, or the leader has no quorum.
 const MAX_DELAY: Duration = Duration::from_mins(10);
 /// The pause between background publications of a name, as a multiple of the last one's duration.
 const PAUSE_FACTOR: u32 = 5;
@@ -59,6 +61,13 @@ struct Runs {
     last: Option<Run>,
 }
 
+impl Runs {
+    /// Returns whether a background publication may start.
+    fn may_start(&self, now: Instant) -> bool {
+        !self.is_running && self.last.as_ref().is_none_or(|run| now >= run.next)
+    }
+}
+
 struct Run {
     started: Instant,
     /// The earliest start of a background publication.
@@ -80,6 +89,7 @@ pub(super) struct Publisher {
     pins: Arc<Pins>,
     policies: Policies,
     access: Arc<Access>,
+    retention: Arc<Retention>,
     handover: Arc<Handover>,
     runs: Mutex<HashMap<RefName, Runs>>,
     finished: Notify,
@@ -95,9 +105,8 @@ impl Publisher {
     pub(super) fn new(
         reader: Arc<ObjectReader>,
         pins: Arc<Pins>,
-        policies: Policies,
-        access: Arc<Access>,
         handover: Arc<Handover>,
+        core: &Core,
     ) -> Self {
         let bases = Arc::clone(&reader.bases);
         let builds = Semaphore::new(CONCURRENT_BUILDS);
@@ -105,8 +114,9 @@ impl Publisher {
             bases,
             reader,
             pins,
-            policies,
-            access,
+            policies: core.rollouts.policies.clone(),
+            access: Arc::clone(&core.access),
+            retention: Arc::clone(&core.retention),
             handover,
             runs: Mutex::default(),
             finished: Notify::new(),
@@ -368,23 +378,36 @@ impl Publisher {
         loop {
             let now = Instant::now();
             pending = self.scan(pending, now);
-            {
-                let mut runs = self.runs.lock();
-                for (name, pending) in &mut pending {
-                    let runs = runs.entry(name.clone()).or_default();
-                    let is_due = now >= pending.changed + QUIET_TIME || now >= pending.since + MAX_DELAY;
-                    if is_due && runs.last.as_ref().is_none_or(|run| now >= run.next) {
-                        pending.since = now;
-                        self.start(name, runs);
-                    }
-                }
-                runs.retain(|_, runs| {
-                    runs.is_running || runs.last.as_ref().is_some_and(|run| now < run.next + MAX_DELAY)
-                });
-            }
             // With very many names, scanning takes at most 1 % of the time.
-            velo_runtime::tick(TICK.max(now.elapsed() * 100).min(RETRY_DELAY)).await;
+            let pause = TICK.max(now.elapsed() * 100).min(RETRY_DELAY);
+            self.start_due(&mut pending, now).await;
+            self.runs.lock().retain(|_, runs| {
+                runs.is_running || runs.last.as_ref().is_some_and(|run| now < run.next + MAX_DELAY)
+            });
+            velo_runtime::tick(pause).await;
         }
+    }
+
+    async fn start_due(self: &Arc<Self>, pending: &mut HashMap<RefName, Pending>, now: Instant) {
+        let is_overdue = |pending: &Pending| now >= pending.since + MAX_DELAY;
+        let mut due = Vec::from_iter(pending.iter_mut().filter(|(name, pending)| {
+            (now >= pending.changed + QUIET_TIME || is_overdue(pending))
+                && self.runs.lock().get(*name).is_none_or(|runs| runs.may_start(now))
+        }));
+        // A node that is cut off may have missed a purge. Its version would bring the purged objects back, and would
+        // conflict with that of the other side. So it waits, but not for ever, because the backup saves only versions.
+        if !due.is_empty() && !self.catch_up_with_voters().await {
+            due.retain(|(_, pending)| is_overdue(pending));
+        }
+        for (name, pending) in due {
+            pending.since = now;
+            self.start(name, self.runs.lock().entry(name.clone()).or_default());
+        }
+    }
+
+    /// Returns whether this node has the names and journals of a majority of the voters.
+    async fn catch_up_with_voters(&self) -> bool {
+        !self.bases.names.lacks_quorum() && self.retention.purges.require_quorum().await.is_ok()
     }
 
     /// Returns the names that this node leads and must publish, and updates the metrics.

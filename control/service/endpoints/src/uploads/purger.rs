@@ -14,7 +14,6 @@ use velo_peers::uploads::Version;
 
 use super::bases::Bases;
 use super::collector::Collector;
-use super::publisher::Publisher;
 
 /// The multipart uploads of an endpoint.
 pub(crate) trait OpenUploads: Send + Sync {
@@ -29,13 +28,12 @@ pub(crate) trait OpenUploads: Send + Sync {
 pub(crate) struct Purger {
     bases: Arc<Bases>,
     collector: Arc<Collector>,
-    publisher: Arc<Publisher>,
     endpoints: Mutex<Vec<Weak<dyn OpenUploads>>>,
 }
 
 impl Purger {
-    pub(super) fn new(bases: Arc<Bases>, collector: Arc<Collector>, publisher: Arc<Publisher>) -> Self {
-        Self { bases, collector, publisher, endpoints: Mutex::default() }
+    pub(super) fn new(bases: Arc<Bases>, collector: Arc<Collector>) -> Self {
+        Self { bases, collector, endpoints: Mutex::default() }
     }
 
     /// Includes the multipart uploads of an endpoint for as long as it exists.
@@ -68,15 +66,6 @@ impl PurgeUploads for Purger {
         remains.objects.extend(storage.replaced.of(name).await?);
         remains.objects.remove(&BlobId::of(b""));
         Ok(remains)
-    }
-
-    fn own_publications(&self, name: &RefName) -> BTreeSet<ObjectId> {
-        let replica = &self.bases.replica;
-        replica.storage.read(name, |journal| journal.published_by(replica.cluster.node).collect())
-    }
-
-    async fn publish(&self, name: &RefName) -> Result<(), Failure> {
-        Ok(self.publisher.publish(name).await?)
     }
 
     fn bases(&self, ids: &BTreeSet<ObjectId>) -> Vec<Use> {

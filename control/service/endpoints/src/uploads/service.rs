@@ -71,22 +71,15 @@ impl Uploads {
         let reader = Arc::new(ObjectReader { bases: Arc::clone(&bases), transfers });
         let pins = Arc::new(Pins::new(velod));
         let collector = Arc::new(Collector::new(Arc::clone(&reader), Arc::clone(&pins), core));
-        let handover = Arc::new(Handover::new(Arc::clone(&reader), Arc::clone(&pins), core));
-        let publisher = Arc::new(Publisher::new(
-            Arc::clone(&reader),
-            Arc::clone(&pins),
-            core.rollouts.policies.clone(),
-            Arc::clone(&core.access),
-            Arc::clone(&handover),
-        ));
-        let purger =
-            Arc::new(Purger::new(Arc::clone(&bases), Arc::clone(&collector), Arc::clone(&publisher)));
+        let purger = Arc::new(Purger::new(Arc::clone(&bases), Arc::clone(&collector)));
         core.retention.purges.attach(Arc::<Purger>::downgrade(&purger));
         core.access.payers.attach(Arc::<Bases>::downgrade(&bases));
+        let handover = Arc::new(Handover::new(Arc::clone(&reader), Arc::clone(&pins), core));
+        let publisher = Publisher::new(Arc::clone(&reader), Arc::clone(&pins), Arc::clone(&handover), core);
         Ok(Arc::new(Self {
             purger,
             writer: Writer::new(Arc::clone(&bases)),
-            publisher,
+            publisher: Arc::new(publisher),
             collector,
             copier: Arc::new(Copier::new(Arc::clone(&reader), Arc::clone(&pins), core)),
             room: core.room.clone(),

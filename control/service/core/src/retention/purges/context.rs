@@ -41,12 +41,6 @@ pub trait PurgeUploads: Send + Sync {
     /// Returns the publications and the objects of a name, including those that were replaced.
     async fn remains(&self, name: &RefName) -> Result<Remains, Failure>;
 
-    /// Returns the last versions of a name that this node has published.
-    fn own_publications(&self, name: &RefName) -> BTreeSet<ObjectId>;
-
-    /// Returns once the name's version has exactly the present objects.
-    async fn publish(&self, name: &RefName) -> Result<(), Failure>;
-
     /// Returns the names whose uploads are laid over some of this content.
     fn bases(&self, ids: &BTreeSet<ObjectId>) -> Vec<Use>;
 

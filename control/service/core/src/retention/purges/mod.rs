@@ -8,7 +8,6 @@
 //! | `writes`, `claims` | order the writes of names against purges |
 //! | `search`, `pins`, `scope` | find the content and its users on this node |
 //! | `eraser`, `rebuild`, `survey` | rebuild the dependent versions, release the owners, and erase the files |
-//! | `republished` | purges the versions in which a cut-off node has published purged uploads again |
 //! | `status`, `upkeep` | collect the confirmations, and complete a purge |
 //!
 //! **Invariant:** a node erases only after it has the names of a majority of the voters, and of each member that the
@@ -22,7 +21,6 @@ mod pins;
 mod plan;
 mod progress;
 mod rebuild;
-mod republished;
 mod scope;
 mod search;
 mod status;
@@ -109,7 +107,7 @@ impl Purges {
         tokio::join!(eraser::erase_loop(context, released), upkeep::upkeep_loop(context, released));
     }
 
-    /// Learns the names of a majority of the voters.
+    /// Learns the names and uploads of a majority of the voters.
     ///
     /// # Errors
     /// There is no quorum.

@@ -14,7 +14,6 @@ use velo_socket::{Claim, Owner};
 use super::context::Context;
 use super::pins::{self, Pins};
 use super::progress::{Progress, Stage};
-use super::republished;
 use super::search::{self, Deltas};
 
 /// A purge on which this node is working.
@@ -121,7 +120,6 @@ impl Scope<'_> {
     pub(super) async fn clear(&mut self, voters: &[NodeId], deltas: &Deltas) -> Result<(), Failure> {
         if self.progress.stage == Stage::Begun {
             self.learn_age(voters).await;
-            republished::purge(self.context, self.number, &self.order).await?;
             self.progress.stage = Stage::CaughtUp;
         }
         if self.progress.stage == Stage::CaughtUp {

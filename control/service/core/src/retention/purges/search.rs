@@ -16,11 +16,7 @@ use crate::retention::locator::as_blob;
 use crate::velod::VelodError;
 
 /// Returns the selected versions of a name, including those of the losing sides of its conflicts.
-pub(super) fn versions(
-    history: &History,
-    name: &RefName,
-    is_selected: impl Fn(&ObjectId) -> bool,
-) -> Vec<Use> {
+fn versions(history: &History, name: &RefName, is_selected: impl Fn(&ObjectId) -> bool) -> Vec<Use> {
     let values = history.local(name);
     let past = match values.first().and_then(|current| current.id) {
         Some(_) if !is_internal(name.as_str()) => Relation::Old,
