@@ -14,6 +14,7 @@ use velo_tests::{Cluster, Node, Settings, bucket, skip, text, wait_until};
 use crate::retention::{assert_content, put, stderr, stored_versions};
 
 const SECRET: &str = "a password that has leaked";
+const LATER_UPLOAD: &[u8] = b"this follows the purge";
 
 fn has_secret(node: &Node) -> bool {
     let found = Command::new("grep").args(["-rqsaF", SECRET]).arg(node.dir.join("data")).status();
@@ -254,9 +255,9 @@ fn a_purge_needs_a_majority_and_spares_what_a_minority_has_acknowledged() {
     assert_content(&cluster, minority, &ids[1], 2);
 }
 
-/// Purges the uploads of a name while their writer is cut off, and has `meanwhile` act on that node. Returns after
-/// the partition has ended.
-fn purge_uploads_in_a_partition(meanwhile: impl FnOnce(&Node)) -> Option<(Hub, Cluster)> {
+/// Purges the uploads of a name while their writer is cut off, and has that node take another upload. `meanwhile` runs
+/// before the partition ends.
+fn purge_uploads_in_a_partition(meanwhile: impl FnOnce(&Hub, &Cluster)) -> Option<(Hub, Cluster)> {
     let hub = Hub::new(3)
         .inspect_err(|error| {
             skip(&format!("a purge in a partition: there are no network namespaces: {error}"))
@@ -274,10 +275,14 @@ fn purge_uploads_in_a_partition(meanwhile: impl FnOnce(&Node)) -> Option<(Hub, C
 
     hub.set_disconnected(2, true).expect("disconnected");
     purge(majority, &["run:1", "--yes", "--wait", "0s"], 4);
-    hub.ends[2].run(|| bucket::put(minority, "run:1/later", b"this follows the purge"));
-    meanwhile(minority);
+    hub.ends[2].run(|| bucket::put(minority, "run:1/later", LATER_UPLOAD));
+    meanwhile(&hub, &cluster);
     hub.set_disconnected(2, false).expect("connected");
     Some((hub, cluster))
+}
+
+fn reports_conflict(node: &Node) -> bool {
+    node.json(&["status"]).to_string().contains("velo ref resolve")
 }
 
 fn assert_only_the_later_upload_stays(cluster: &Cluster) {
@@ -286,32 +291,48 @@ fn assert_only_the_later_upload_stays(cluster: &Cluster) {
     cluster.wait_for_names("");
     let copy = cluster.path("copy");
     cluster.nodes[0].ok(&["get", "run:1", text(&copy)]);
-    assert_eq!(std::fs::read(copy.join("later")).expect("read"), b"this follows the purge");
+    assert_eq!(std::fs::read(copy.join("later")).expect("read"), LATER_UPLOAD);
     assert_eq!(std::fs::read_dir(copy).expect("a folder").count(), 1);
 }
 
 #[test]
 fn a_cut_off_node_does_not_publish_purged_uploads_by_itself() {
     // This is twice the pause after which a node with a quorum publishes.
-    let wait = |_: &Node| std::thread::sleep(Duration::from_secs(4));
+    let wait = |_: &Hub, _: &Cluster| std::thread::sleep(Duration::from_secs(4));
     let Some((_hub, cluster)) = purge_uploads_in_a_partition(wait) else { return };
     assert_only_the_later_upload_stays(&cluster);
-    assert!(!cluster.nodes[2].ok(&["status"]).contains("conflict"));
+    assert!(!reports_conflict(&cluster.nodes[2]));
 }
 
-#[test]
-fn a_version_that_a_cut_off_node_was_asked_to_publish_can_be_purged_alone() {
+/// The version of the cut-off node is the last write of the name, unless the other side `writes_later`.
+fn purge_the_version_of_a_cut_off_node(writes_later: bool) {
     let mut id = String::new();
-    let resolve = |node: &Node| {
-        id = node.json(&["stat", "run:1"])["id"].as_str().expect("an id").to_owned();
+    let resolve = |hub: &Hub, cluster: &Cluster| {
+        id = cluster.nodes[2].json(&["stat", "run:1"])["id"].as_str().expect("an id").to_owned();
+        if writes_later {
+            hub.ends[0].run(|| bucket::put(&cluster.nodes[0], "run:1/later", LATER_UPLOAD));
+            cluster.nodes[0].ok(&["stat", "run:1"]);
+        }
     };
     let Some((_hub, cluster)) = purge_uploads_in_a_partition(resolve) else { return };
     let node = &cluster.nodes[2];
     wait_until("the purge has reached the node", || is_confirmed(&cluster.nodes[0]));
-    assert!(has_secret(node) && node.ok(&["status"]).contains("conflict"));
+    let status = node.json(&["purge", "--status"]);
+    assert!(has_secret(node) && on(&status["purges"][0], node)["kept_files"] != 0, "{status}");
+    assert_eq!(reports_conflict(node), writes_later);
     assert!(node.json(&["stat", "run:1"])["id"] != id);
     purge(node, &[&id, "--yes", "--wait", "2m"], 0);
     assert_only_the_later_upload_stays(&cluster);
+}
+
+#[test]
+fn the_winning_version_of_a_cut_off_node_is_reported_and_can_be_purged_alone() {
+    purge_the_version_of_a_cut_off_node(false);
+}
+
+#[test]
+fn the_losing_version_of_a_cut_off_node_is_reported_and_can_be_purged_alone() {
+    purge_the_version_of_a_cut_off_node(true);
 }
 
 #[test]
