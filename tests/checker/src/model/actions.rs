@@ -258,6 +258,13 @@ impl Model {
             .any(|name| self.names.keeps(name, item, now_ms) || waits_for_absent && wins_later(name))
     }
 
+    /// Returns whether a name may have got some content by a write that the voters have not seen yet.
+    fn may_be_unseen(&self, name: Name, item: Item) -> bool {
+        self.names.history(name).any(|version| {
+            version.item == item && version.period == self.period && version.outcome != Outcome::Ordered
+        })
+    }
+
     fn purge_name(
         &mut self,
         caller: Caller,
@@ -287,11 +294,7 @@ impl Model {
             } else {
                 let is_exclusive = self.names.of(item).len() <= 1 && caller == Caller::Local;
                 let is_covered = outcome != Outcome::Unknown && is_exclusive && certain.contains(&item);
-                let may_win = self.names.history(name).any(|version| {
-                    version.item == item
-                        && version.period == self.period
-                        && version.outcome != Outcome::Ordered
-                });
+                let may_win = self.may_be_unseen(name, item);
                 self.racing.extend((is_covered && may_win).then_some((name, item)));
                 self.purge_item(caller, item, is_covered && !may_win);
             }
@@ -315,7 +318,9 @@ impl Model {
             // The version leaves the backup even if other owners keep its content.
             self.backup.saved.remove(&(name, item));
             self.names.purged.insert((name, item));
-            self.purge_item(caller, item, outcome != Outcome::Unknown && names.len() == 1);
+            // An unseen version with the same content is not the purged one, and keeps that content.
+            let is_exclusive = names.len() == 1 && !self.may_be_unseen(name, item);
+            self.purge_item(caller, item, outcome != Outcome::Unknown && is_exclusive);
             self.purging.extend((outcome == Outcome::Unknown).then_some(name));
         } else if caller == Caller::Team(team_of(name)) && !teams.contains(&team_of(name)) {
             // A refusal would reveal the other team's name, so the purge releases the lead's own pins.
