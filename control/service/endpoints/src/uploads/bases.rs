@@ -194,6 +194,18 @@ impl Bases {
         })
     }
 
+    /// Fetches the record that may show a value to be a publication. Mistaking it for a base loses no object, but
+    /// keeps its content for longer, and brings back the objects that a concurrent removal or purge has discarded.
+    async fn pull_publications(&self, state: &RefState) {
+        let writer = state.current.writer();
+        if !state.losers().is_empty() {
+            // Another node may have renumbered the winner of a conflict, so its publisher is not known.
+            self.replica.pull_after_partition().await;
+        } else if self.replica.responsive().contains(&writer) {
+            let _ = self.replica.pull(writer).await;
+        }
+    }
+
     /// Makes the value of the name the base, unless the journal accounts for it. This creates the journal.
     pub(super) async fn rebase(self: &Arc<Self>, name: &RefName) -> Result<(), UploadError> {
         if self.foreign_state(name).is_none() {
@@ -203,11 +215,8 @@ impl Bases {
         let name = name.clone();
         uninterrupted(async move {
             let _guard = this.changing.lock(name.as_str()).await;
-            // The value may be a publication whose record has not arrived. Mistaking it for a base loses no
-            // object, but keeps its content for longer.
-            let writer = this.foreign_state(&name).map(|state| state.current.writer());
-            if let Some(writer) = writer.filter(|writer| this.replica.responsive().contains(writer)) {
-                let _ = this.replica.pull(writer).await;
+            if let Some(state) = this.foreign_state(&name) {
+                this.pull_publications(&state).await;
             }
             let Some(state) = this.foreign_state(&name) else { return Ok(()) };
             this.replica.commit(this.overwritten_keys(&name, &state.current.record.values).await?).await?;

@@ -281,6 +281,19 @@ impl Replica {
         }
     }
 
+    /// Pulls from the members that seem to be down or lagging, and then from others. After a partition, the names of
+    /// the other side arrive before its nodes count as responsive.
+    pub(super) async fn pull_after_partition(&self) {
+        let responsive = self.responsive();
+        let roster = Vec::from_iter(
+            self.cluster.roster().iter().filter(|entry| !entry.has_left()).map(|entry| entry.member.node()),
+        );
+        let mut members = Vec::from_iter(roster.into_iter().filter(|node| *node != self.cluster.node));
+        members.sort_by_cached_key(|node| responsive.contains(node));
+        members.truncate(FAN_OUT);
+        self.pull_each(members).await;
+    }
+
     /// Makes the members that may have missed a push catch up. Never returns.
     pub(super) async fn repair_loop(&self) {
         let mut previous = self.members();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use velo_object::{BlobId, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, Tree};
+use velo_peers::membership::Liveness;
 use velo_peers::refs::{Change, RefName};
 
 use super::*;
@@ -118,6 +119,27 @@ async fn an_overwrite_by_an_earlier_release_survives_a_full_history() {
     assert_eq!(keys(node).await, ["file", "unpublished"]);
     let object = node.services.uploads.head("a:1/file").await.expect("readable");
     assert_eq!(object.map(|object| object.content.blob), last);
+}
+
+#[tokio::test]
+async fn a_publication_that_wins_against_a_removal_does_not_become_the_base() {
+    let (nodes, net) = cluster(2, None).await;
+    put(&nodes[1], "a:1/removed", 1).await;
+    publish(&nodes[1], "a:1").await;
+    net.cut(nodes[1].id(), true);
+    nodes[0].set_liveness(&nodes[1], Liveness::Down);
+    assert!(change(&nodes[0], "a:1", None, None).await);
+    // The later write wins, and times are in milliseconds.
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    put(&nodes[1], "a:1/new", 2).await;
+    let published = publish(&nodes[1], "a:1").await;
+    net.cut(nodes[1].id(), false);
+
+    // The name arrives before the journal, and before gossip reports its writer as up.
+    nodes[0].services.names.synchronise(nodes[1].id()).await.expect("synchronised");
+    assert_eq!(nodes[0].services.names.resolve_name(&name("a:1")).map(|(id, _)| id), published);
+    nodes[0].services.uploads.bases.rebase(&name("a:1")).await.expect("rebased");
+    assert_eq!(keys(&nodes[0]).await, ["new"]);
 }
 
 #[tokio::test]
