@@ -90,6 +90,7 @@ checker() {
     3897966460 # A team above its quota restores the loser of a conflict.
     2412520197 # A node with a copy of an upload leaves strictly while another one is down.
     659773121  # A cut-off node has written the content of a purged version too.
+    534379739  # A put with --ack follows a write of the same content that found no source.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

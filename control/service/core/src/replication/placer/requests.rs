@@ -91,7 +91,8 @@ impl Placer {
     /// Starts or renews a lease. Returns whether it is new.
     fn lease(&self, id: ObjectId, name: RefName, version: Option<Value>) -> bool {
         let lease = Lease { until: now() + LEASE_TIME, version };
-        self.leases.lock().entry(id).or_default().insert(name, lease).is_none()
+        // One that has ended stays in the map until the next pass.
+        self.leases.lock().entry(id).or_default().insert(name, lease).is_none_or(|old| old.until <= now())
     }
 
     fn end_lease(&self, id: ObjectId, name: &RefName) {

@@ -79,7 +79,8 @@ impl Quorum {
         let mut untried =
             if self.nodes.len() < self.ack { VecDeque::new() } else { self.nodes.clone().into() };
         let mut running = FuturesUnordered::new();
-        // A session can break although its node is healthy, so such a node is asked once more if no other is left.
+        // A session can break although its node is healthy, and a node can report the failed fetch of an earlier write.
+        // So a node that fails at once is asked once more if no other is left.
         let mut interrupted = HashSet::new();
         let mut done = Vec::new();
         // Content that nobody has must not cost a timeout on each member.
@@ -97,13 +98,14 @@ impl Quorum {
             match running.next().await {
                 Some((node, _, Ok(()))) => done.push(node),
                 Some((node, started, Err(failure))) => {
-                    if failure.code == FailureCode::Unavailable
+                    if matches!(failure.code, FailureCode::Unavailable | FailureCode::NotFound)
                         && started.elapsed() < CALL_TIMEOUT
                         && interrupted.insert(node)
                     {
                         untried.push_back(node);
+                    } else {
+                        without_source += usize::from(failure.code == FailureCode::NotFound);
                     }
-                    without_source += usize::from(failure.code == FailureCode::NotFound);
                     cause = failure.message;
                 }
                 None => break,
