@@ -91,6 +91,7 @@ checker() {
     2412520197 # A node with a copy of an upload leaves strictly while another one is down.
     659773121  # A cut-off node has written the content of a purged version too.
     534379739  # A put with --ack follows a write of the same content that found no source.
+    534379926  # A policy follows a restored name with more than ten versions.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

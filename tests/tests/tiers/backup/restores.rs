@@ -1,5 +1,7 @@
 //! The work that follows a restore, or the return from an archive.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 /// Restores everything, and releases the versions of the lost cluster.
@@ -64,6 +66,34 @@ fn a_rollback_saves_the_versions_again_that_only_the_backup_lists() {
     wait_until("all are saved again", || saved_versions(node, "long").len() == 13);
     prune(node);
     assert_gets(node, "long@1", &site.image(1));
+}
+
+#[test]
+fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
+    let site = Site::new();
+    let lost = site.cluster(1);
+    lost.nodes[0].ok(&["backup", "add", "long", "--ack"]);
+    lost.nodes[0].ok(&["ref", "keep", "long", "--versions", "12"]);
+    for version in 1..=13 {
+        random_file(&site.image(version), version, 1000);
+        lost.nodes[0].ok(&["put", text(&site.image(version)), "--name", "long"]);
+    }
+    drop(lost);
+
+    let mut new = site.cluster(2);
+    new.nodes[0].ok(&["backup", "restore"]);
+    new.nodes[0].ok(&["replicate", "long", "--follow", "--copies", "2"]);
+    let copied = |node: &Node| {
+        let usage = node.json(&["du", "long"]);
+        let items = usage["items"].as_array().into_iter().flatten().filter(|item| item["reason"] == "policy");
+        BTreeSet::from_iter(items.filter_map(|item| item["version"].as_u64()))
+    };
+    for node in &new.nodes {
+        wait_until("the node has all kept versions", || copied(node) == BTreeSet::from_iter(2..=13));
+    }
+    new.nodes[0].stop();
+    fs::remove_dir_all(site.path("origin")).expect("a directory");
+    assert_gets(&new.nodes[1], "long@2", &site.image(2));
 }
 
 #[test]

@@ -41,6 +41,7 @@ mod locator;
 mod purges;
 mod released;
 mod rules;
+mod saved;
 mod usage;
 mod versions;
 

@@ -45,6 +45,19 @@ impl Versions for Arc<Retention> {
         }
     }
 
+    fn may_lack_saved(&self, name: &RefName) -> bool {
+        Retention::may_lack_saved(self, name)
+    }
+
+    async fn saved(&self, name: &RefName) -> Vec<Value> {
+        let Some(backup) = self.history.backup.service() else { return Vec::new() };
+        backup.saved_versions(name, false).await
+    }
+
+    fn kept_among_saved(&self, name: &RefName, saved: &[Value]) -> Vec<Value> {
+        Retention::kept_among_saved(self, name, saved)
+    }
+
     fn has_ended_by_removal(&self, name: &RefName, id: ObjectId) -> bool {
         self.history.ended_by_removal(name, Removals::AfterGrace).contains(&id)
     }

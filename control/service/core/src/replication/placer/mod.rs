@@ -1,7 +1,8 @@
 //! Decides which copies this node fetches, orders from others and releases, for all kinds of policies.
 //!
 //! This file turns policies into demands. `copies.rs` fetches and releases the copies on this node, `reviews.rs` counts
-//! and orders those on others, and `requests.rs` serves orders and the writes that wait for copies.
+//! and orders those on others, and `requests.rs` serves orders and the writes that wait for copies. `saved.rs` learns
+//! earlier versions from the backup.
 //!
 //! **Invariant:** a complete copy is released only after this node has caught up with the cluster, unless a caller has
 //! removed its policy, or it gives way for lack of space.
@@ -9,6 +10,7 @@
 mod copies;
 mod requests;
 mod reviews;
+mod saved;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -57,6 +59,15 @@ pub(crate) trait Versions: Send + Sync {
     /// Like [`Self::retained`], but trusts the times of the writers. Only these versions get new copies, because a new
     /// holder measures their age from its start.
     fn unexpired(&self, name: &RefName) -> HashSet<ObjectId>;
+
+    /// Returns whether the backup may have versions that the rule of a name keeps, and that this node does not know.
+    fn may_lack_saved(&self, name: &RefName) -> bool;
+
+    /// Returns the versions in the backup, or none if it does not respond.
+    async fn saved(&self, name: &RefName) -> Vec<Value>;
+
+    /// Returns those of them that this node does not know, and that the rule keeps.
+    fn kept_among_saved(&self, name: &RefName, saved: &[Value]) -> Vec<Value>;
 
     /// Returns whether a rule has ended a version of a removed name.
     fn has_ended_by_removal(&self, name: &RefName, id: ObjectId) -> bool;
@@ -131,10 +142,15 @@ pub struct Placer {
     ended: Mutex<BTreeMap<ObjectId, bool>>,
     /// The changes of [`TABLE`] that are not stored yet.
     unsaved: Mutex<BTreeMap<RefName, Option<NameVersion>>>,
+    /// The answers of the backup, for the names of which this node lacks a kept version.
+    listed: Mutex<BTreeMap<RefName, saved::Listed>>,
+    /// The names for which the backup is to be asked.
+    unlisted: Mutex<BTreeSet<RefName>>,
     /// Locked from the withdrawal of copies until their release.
     withdrawing: tokio::sync::Mutex<()>,
     /// Locked while a pin is removed, which must not overtake a new one.
     unpinning: tokio::sync::Mutex<()>,
+    listing_wanted: Notify,
     review_wanted: Notify,
     release_wanted: Notify,
     space_wanted: Notify,
@@ -180,8 +196,11 @@ impl Placer {
             dirty: Mutex::default(),
             ended: Mutex::default(),
             unsaved: Mutex::default(),
+            listed: Mutex::default(),
+            unlisted: Mutex::default(),
             withdrawing: tokio::sync::Mutex::default(),
             unpinning: tokio::sync::Mutex::default(),
+            listing_wanted: Notify::new(),
             review_wanted: Notify::new(),
             release_wanted: Notify::new(),
             space_wanted: Notify::new(),
@@ -198,7 +217,7 @@ impl Placer {
                 velo_runtime::tick(TICK).await;
             }
             self.refresh().await;
-            tokio::join!(self.review_loop(), self.release_loop(), self.space_loop());
+            tokio::join!(self.review_loop(), self.release_loop(), self.space_loop(), self.listing_loop());
         };
         tokio::join!(self.fetch_loop(), releases);
     }
@@ -322,6 +341,7 @@ impl Placer {
         let mut pinned = None;
         let policies = self.rollouts.policies.in_force(name);
         let change = if policies.is_empty() { Change::Policy } else { Change::Demands };
+        let mut is_preferred = false;
         for policy in policies {
             let history @ [current, ..] = &self.rollouts.history(name)[..] else { break };
             let placement = placements.entry(policy.names).or_insert_with(|| Arc::new(policy.placement));
@@ -337,6 +357,12 @@ impl Placer {
             for (id, written_ms) in self.kept_versions(name, current.id) {
                 let is_archived = history.iter().all(|version| version.id != id);
                 add(id, Purpose::Kept { written_ms, is_archived });
+            }
+            if demand.requirement().is_some() && self.rollouts.roles.is_preferred_by(&demand) {
+                is_preferred = true;
+                for Value { id, written_ms, .. } in self.saved_versions(name) {
+                    id.into_iter().for_each(|id| add(id, Purpose::Kept { written_ms, is_archived: true }));
+                }
             }
             let purged =
                 if self.versions.rule_changes() > 0 { self.versions.purged(name) } else { HashSet::new() };
@@ -356,6 +382,7 @@ impl Placer {
                 }
             }
         }
+        self.follow_backup(name, is_preferred);
         if pinned != followed.pinned {
             self.unsaved.lock().insert(name.clone(), pinned);
         }
