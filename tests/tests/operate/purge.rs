@@ -274,7 +274,10 @@ fn purge_uploads_in_a_partition(meanwhile: impl FnOnce(&Hub, &Cluster)) -> Optio
     cluster.wait_for_names("");
 
     hub.set_disconnected(2, true).expect("disconnected");
-    purge(majority, &["run:1", "--yes", "--wait", "0s"], 4);
+    assert!(
+        stderr(majority, &["purge", "run:1", "--yes", "--wait", "0s"], 4)
+            .contains("publish the purged uploads")
+    );
     hub.ends[2].run(|| bucket::put(minority, "run:1/later", LATER_UPLOAD));
     meanwhile(&hub, &cluster);
     hub.set_disconnected(2, false).expect("connected");

@@ -115,6 +115,13 @@ impl Purge {
                  --wait-for-absent protects them"
             ));
         }
+        if !names.is_empty() && reply.has_uploads {
+            node.output.warn(format!(
+                "a cut-off node can publish the purged uploads in a new version: after the return of {names}, check \
+                 `velo ref log {}` for versions that are later than this purge",
+                reply.purge.what
+            ));
+        }
     }
 
     fn wait_for_nodes(&self, node: &Node, control: &Control, purge: &mut PurgeView) -> anyhow::Result<()> {

@@ -36,7 +36,10 @@ pub struct PurgeReply {
     /// The directories among `ids` whose table no reachable node has. Cached files of them may remain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlisted: Vec<String>,
-    /// The result of that request.
+    /// Whether S3 clients have uploaded to the name. A node that is cut off can publish those objects in a new version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_uploads: bool,
+    /// The result of `origin` in the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<crate::OriginRemoval>,
     /// The state of the nodes.

@@ -160,6 +160,7 @@ async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
         equal_versions: plan.equal_versions.iter().cloned().collect(),
         in_origin: plan.in_origin,
         unlisted: versions.iter().filter(|id| plan.unlisted.contains(id)).map(ToString::to_string).collect(),
+        has_uploads: plan.has_uploads(),
         purge: match request.dry_run {
             true => restrict(app, purges.preview(&plan).await),
             false => view(app, purges.start(plan).await.map_err(start_error)?).await?,

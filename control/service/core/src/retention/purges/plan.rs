@@ -74,6 +74,11 @@ impl PurgePlan {
         self.order.awaited.clone_from(&self.absent);
     }
 
+    /// Returns whether it erases the uploads of a name.
+    pub const fn has_uploads(&self) -> bool {
+        self.order.needs_search
+    }
+
     /// Queries the members that were heard so far, and drops those that do not respond.
     async fn gather<T, F>(&mut self, query: impl Fn(NodeId) -> F, mut merge: impl FnMut(T))
     where
