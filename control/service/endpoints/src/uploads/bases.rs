@@ -198,9 +198,15 @@ impl Bases {
     /// keeps its content for longer, and brings back the objects that a concurrent removal or purge has discarded.
     async fn pull_publications(&self, state: &RefState) {
         let writer = state.current.writer();
-        if !state.losers().is_empty() {
+        let base = self
+            .replica
+            .storage
+            .read(state.name(), |journal| Some(journal.base()?.versions().first()?.number));
+        let newest_loser =
+            state.losers().iter().filter_map(|loser| Some(loser.values.first()?.version)).max();
+        if newest_loser.is_some() && base <= newest_loser {
             // Another node may have renumbered the winner of a conflict, so its publisher is not known.
-            self.replica.pull_after_partition().await;
+            self.replica.pull_after_partition(writer).await;
         } else if self.replica.responsive().contains(&writer) {
             let _ = self.replica.pull(writer).await;
         }

@@ -281,15 +281,15 @@ impl Replica {
         }
     }
 
-    /// Pulls from the members that seem to be down or lagging, and then from others. After a partition, the names of
-    /// the other side arrive before its nodes count as responsive.
-    pub(super) async fn pull_after_partition(&self) {
+    /// Pulls from `writer`, from the members that seem to be down or lagging, and then from others. After a partition, the
+    /// names of the other side arrive before its nodes count as responsive.
+    pub(super) async fn pull_after_partition(&self, writer: NodeId) {
         let responsive = self.responsive();
         let roster = Vec::from_iter(
             self.cluster.roster().iter().filter(|entry| !entry.has_left()).map(|entry| entry.member.node()),
         );
         let mut members = Vec::from_iter(roster.into_iter().filter(|node| *node != self.cluster.node));
-        members.sort_by_cached_key(|node| responsive.contains(node));
+        members.sort_by_cached_key(|node| (*node != writer, responsive.contains(node)));
         members.truncate(FAN_OUT);
         self.pull_each(members).await;
     }
