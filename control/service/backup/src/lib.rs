@@ -226,19 +226,18 @@ impl BackupService for Backups {
     }
 
     async fn content_of(&self, name: &RefName) -> Vec<ObjectId> {
-        look_up(&self.0, name).await.iter().map(|entry| entry.id).collect()
+        look_up(&self.0, name).await.iter().flatten().map(|entry| entry.id).collect()
     }
 
-    async fn saved_versions(&self, name: &RefName, with_released: bool) -> Vec<Value> {
-        let entries = look_up(&self.0, name).await;
+    async fn saved_versions(&self, name: &RefName, with_released: bool) -> Option<Vec<Value>> {
+        let entries = look_up(&self.0, name).await?;
         let released = entries.iter().filter(|entry| with_released && entry.was_in_history());
-        entry::saved(&entries).into_iter().chain(released).map(|entry| entry.value()).collect()
+        Some(entry::saved(&entries).into_iter().chain(released).map(|entry| entry.value()).collect())
     }
 }
 
-/// Returns this cluster's entries of a name, or none if the origin does not respond soon.
-async fn look_up(tasks: &Tasks, name: &RefName) -> Vec<entry::Entry> {
-    let Ok(context) = tasks.context() else { return Vec::new() };
-    let entries = tokio::time::timeout(LOOKUP_TIMEOUT, context.own_entries(name)).await;
-    entries.ok().and_then(Result::ok).unwrap_or_default()
+/// Returns this cluster's entries of a name, or `None` if the origin does not respond soon.
+async fn look_up(tasks: &Tasks, name: &RefName) -> Option<Vec<entry::Entry>> {
+    let context = tasks.context().ok()?;
+    tokio::time::timeout(LOOKUP_TIMEOUT, context.own_entries(name)).await.ok()?.ok()
 }

@@ -18,11 +18,12 @@ pub trait BackupService: Send + Sync {
     /// Waits until the origin has the current version of a name, or an attempt has failed.
     async fn wait(&self, name: &RefName) -> Result<(), Failure>;
 
-    /// Returns the saved versions of a name. It is empty if the origin does not respond soon. `with_released` adds
+    /// Returns the saved versions of a name. It is `None` if the origin does not respond soon. `with_released` adds
     /// those that are released, but not deleted yet.
-    async fn saved_versions(&self, name: &RefName, with_released: bool) -> Vec<Value>;
+    async fn saved_versions(&self, name: &RefName, with_released: bool) -> Option<Vec<Value>>;
 
-    /// Like [`Self::saved_versions`], for the versions of all names that have this content, including released ones.
+    /// Returns the versions of all names that have this content, including released ones. It is empty if the origin does
+    /// not respond soon.
     async fn versions_with(&self, id: ObjectId) -> Vec<(RefName, Value)>;
 
     /// Returns all content that the backup lists under a name, including released, unfinished and diverged

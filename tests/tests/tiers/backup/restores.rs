@@ -97,6 +97,26 @@ fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
 }
 
 #[test]
+fn restored_versions_leave_space_for_the_next_one() {
+    let site = Site::new();
+    (1..=3).for_each(|version| random_file(&site.image(version), version, 4 << 20));
+    let lost = site.cluster(1);
+    lost.nodes[0].ok(&["backup", "add", "large", "--ack"]);
+    lost.nodes[0].ok(&["ref", "keep", "large", "--versions", "9"]);
+    (1..=2).for_each(|version| _ = lost.nodes[0].ok(&["put", text(&site.image(version)), "--name", "large"]));
+    drop(lost);
+
+    let origin = site.path("origin");
+    let extra = format!("[store]\ncapacity = '10MiB'\n[origin]\nurl = 'file://{}'\n", origin.display());
+    let new = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
+    let node = &new.nodes[0];
+    node.ok(&["backup", "restore"]);
+    node.ok(&["replicate", "large", "--follow", "--copies", "1"]);
+    wait_until("the earlier version is refused", || node.log().contains("no spare space"));
+    node.ok(&["put", text(&site.image(3)), "--name", "large"]);
+}
+
+#[test]
 fn the_rule_of_an_archive_releases_nothing_that_a_later_rule_keeps() {
     let site = Site::new();
     let mut cluster = site.cluster(1);

@@ -76,6 +76,8 @@ pub struct CopyCount {
     pub unanswered: BTreeSet<NodeId>,
     /// Whether the origin has confirmed each of its blobs.
     pub in_origin: bool,
+    /// Its size in the origin, or 0 if that is not known.
+    pub origin_bytes: u64,
     /// Whether several members together were found to have all of it.
     pub is_spread: bool,
 }
@@ -114,9 +116,9 @@ impl CopyCount {
         self.in_origin || self.is_spread || self.complete().next().is_some()
     }
 
-    /// Returns its size, or 0 if no member knows it.
+    /// Returns its size, or 0 if neither a member nor the origin has told it.
     pub fn size_bytes(&self) -> u64 {
-        self.reports.values().map(|report| report.total_bytes).max().unwrap_or_default()
+        self.reports.values().map(|report| report.total_bytes).fold(self.origin_bytes, u64::max)
     }
 
     /// Returns whether a node may delete its cached copy: another one counts, or is at least as safe.

@@ -95,8 +95,8 @@ impl Counter {
     pub async fn add_origin(&self, counts: &mut HashMap<ObjectId, CopyCount>, is_enough: IsEnough<'_>) {
         let Some(origin) = &self.origin else { return };
         let ids = counts.iter().filter(|(id, count)| !is_enough(id, count)).map(|(id, _)| *id).collect();
-        for id in origin.complete_copies(&self.replication.velod, ids).await {
-            counts.entry(id).and_modify(|count| count.in_origin = true);
+        for (id, size_bytes) in origin.complete_copies(&self.replication.velod, ids).await {
+            counts.entry(id).and_modify(|count| (count.in_origin, count.origin_bytes) = (true, size_bytes));
         }
         // A backup has an image as its chain.
         for (id, count) in counts.iter_mut().filter(|(id, count)| !count.in_origin && !is_enough(id, count)) {

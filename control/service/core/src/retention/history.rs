@@ -328,12 +328,8 @@ impl History {
         if let Some(backup) =
             self.backup.service().filter(|_| wanted.is_none_or(|wanted| !all.contains_key(&wanted)))
         {
-            for value in backup
-                .saved_versions(name, wanted.is_some())
-                .await
-                .into_iter()
-                .filter(|value| value.version < oldest)
-            {
+            let saved = backup.saved_versions(name, wanted.is_some()).await.unwrap_or_default();
+            for value in saved.into_iter().filter(|value| value.version < oldest) {
                 all.entry(value.version).or_insert(value);
             }
         }

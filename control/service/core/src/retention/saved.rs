@@ -67,7 +67,9 @@ impl Retention {
         all.extend(kept.iter().cloned());
         all.order_by_key(|value| std::cmp::Reverse(value.version));
         let purged = self.purges.purged_versions(name, &all);
-        kept.retain(|value| !purged.contains(&value.version));
+        // The backup may not have answered the search of a purge.
+        let is_erased = |id| self.purges.has_erased_unseen(name, id);
+        kept.retain(|value| !purged.contains(&value.version) && !value.id.is_some_and(is_erased));
         kept
     }
 }

@@ -49,9 +49,8 @@ impl Versions for Arc<Retention> {
         Retention::may_lack_saved(self, name)
     }
 
-    async fn saved(&self, name: &RefName) -> Vec<Value> {
-        let Some(backup) = self.history.backup.service() else { return Vec::new() };
-        backup.saved_versions(name, false).await
+    async fn saved(&self, name: &RefName) -> Option<Vec<Value>> {
+        self.history.backup.service()?.saved_versions(name, false).await
     }
 
     fn kept_among_saved(&self, name: &RefName, saved: &[Value]) -> Vec<Value> {

@@ -63,10 +63,10 @@ pub(crate) trait Versions: Send + Sync {
     /// Returns whether the backup may have versions that the rule of a name keeps, and that this node does not know.
     fn may_lack_saved(&self, name: &RefName) -> bool;
 
-    /// Returns the versions in the backup, or none if it does not respond.
-    async fn saved(&self, name: &RefName) -> Vec<Value>;
+    /// Returns the versions in the backup, or `None` if it does not respond.
+    async fn saved(&self, name: &RefName) -> Option<Vec<Value>>;
 
-    /// Returns those of them that this node does not know, and that the rule keeps.
+    /// Returns those of them that this node does not know, and that the rule keeps, the newest first.
     fn kept_among_saved(&self, name: &RefName, saved: &[Value]) -> Vec<Value>;
 
     /// Returns whether a rule has ended a version of a removed name.

@@ -125,6 +125,12 @@ impl Placer {
             }
             self.end_lease(id, &name);
         }
+        // A fetch for a version of the backup can outlast its lease.
+        for name in self.replication.demands_of(id).into_iter().filter_map(|demand| demand.name) {
+            if let Some(value) = self.saved_version(&name, id) {
+                self.versions.remember(name, value).await?;
+            }
+        }
         Ok(())
     }
 

@@ -205,9 +205,9 @@ impl Placer {
                 Requester::Operator | Requester::Token(_) => None,
             });
         kept.filter_map(|demand| demand.name.clone()).chain(bound).find_map(|name| {
-            let has_id = |value: &Value| value.id == Some(id);
-            let Some(value) = self.versions.known(&name).into_iter().find(has_id) else {
-                return self.saved_versions(&name).into_iter().find(has_id).map(|value| (name, value));
+            let Some(value) = self.versions.known(&name).into_iter().find(|value| value.id == Some(id))
+            else {
+                return self.saved_version(&name, id).map(|value| (name, value));
             };
             let unexpired = self.versions.unexpired(&name);
             (unexpired.is_empty() || unexpired.contains(&id)).then_some((name, value))

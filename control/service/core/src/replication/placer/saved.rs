@@ -4,26 +4,37 @@
 
 use std::time::{Duration, Instant};
 
-use velo_peers::refs::{RefName, Value};
+use velo_object::ObjectId;
+use velo_peers::refs::{HISTORY, RefName, Value};
 
 use super::Placer;
 use crate::replication::service::now;
 
 /// Time for which the answer of the backup is used.
-const ANSWER_TIME: Duration = Duration::from_secs(600);
+const ANSWER_TIME: Duration = Duration::from_secs(3600);
+/// The pause after a question that the backup has not answered.
+const RETRY_PAUSE: Duration = Duration::from_secs(20);
 
 /// The versions that the backup has listed for a name.
 pub(super) struct Listed {
     versions: Vec<Value>,
-    /// The time of the last question.
-    asked: Instant,
+    /// The time of the next question.
+    due: Instant,
 }
 
 impl Placer {
-    /// Returns the kept versions of a name that this node knows only from the backup.
+    /// Returns the next kept versions of a name that this node knows only from the backup. They are few, because each
+    /// review of one asks the origin for all its files.
     pub(super) fn saved_versions(&self, name: &RefName) -> Vec<Value> {
-        let listed = self.listed.lock().get(name).map(|listed| listed.versions.clone());
-        listed.map(|versions| self.versions.kept_among_saved(name, &versions)).unwrap_or_default()
+        let Some(listed) = self.listed.lock().get(name).map(|listed| listed.versions.clone()) else {
+            return Vec::new();
+        };
+        self.versions.kept_among_saved(name, &listed).into_iter().take(HISTORY).collect()
+    }
+
+    /// Returns the one of them that has this content.
+    pub(super) fn saved_version(&self, name: &RefName, id: ObjectId) -> Option<Value> {
+        self.saved_versions(name).into_iter().find(|value| value.id == Some(id))
     }
 
     /// Has the backup asked for a name if that is due, or forgets its answer if this node has no use for it.
@@ -32,9 +43,11 @@ impl Placer {
             self.listed.lock().remove(name);
             return;
         }
+        let now = now();
         let mut all = self.listed.lock();
-        if all.get(name).is_none_or(|listed| listed.asked + ANSWER_TIME <= now()) {
-            all.entry(name.clone()).or_insert(Listed { versions: Vec::new(), asked: now() }).asked = now();
+        let listed = all.entry(name.clone()).or_insert(Listed { versions: Vec::new(), due: now });
+        if listed.due <= now {
+            listed.due = now + ANSWER_TIME;
             self.unlisted.lock().insert(name.clone());
             self.listing_wanted.notify_one();
         }
@@ -48,7 +61,10 @@ impl Placer {
             };
             let versions = self.versions.saved(&name).await;
             if let Some(listed) = self.listed.lock().get_mut(&name) {
-                listed.versions = versions;
+                match versions {
+                    Some(versions) => listed.versions = versions,
+                    None => listed.due = now() + RETRY_PAUSE,
+                }
             }
             self.names.written_names.lock().insert(name);
             self.replication.changed.notify_one();

@@ -189,6 +189,12 @@ impl Purges {
         purged
     }
 
+    /// Returns whether a purge has erased some content for a name without finding a version of that name.
+    pub(super) fn has_erased_unseen(&self, name: &RefName, id: ObjectId) -> bool {
+        let orders = self.context.log.concerning(id, None);
+        orders.iter().any(|(_, order)| order.overrides(name) && !order.marks.contains_key(name))
+    }
+
     /// Returns whether a purge may still release a pin of some content on this node.
     pub(crate) async fn is_undecided(&self, id: ObjectId) -> Result<bool, VelodError> {
         let orders = self.context.log.concerning(id, None);

@@ -52,10 +52,10 @@ impl Origin {
         presence
     }
 
-    /// Returns the ids of which the origin confirms every blob with its size. A table alone proves nothing, because
-    /// a lifecycle rule can delete an old file that a new tree shares.
-    pub(crate) async fn complete_copies(&self, velod: &Velod, ids: Vec<ObjectId>) -> HashSet<ObjectId> {
-        let mut complete = HashSet::new();
+    /// Returns the ids of which the origin confirms every blob with its size, each with its bytes. A table alone proves
+    /// nothing, because a lifecycle rule can delete an old file that a new tree shares.
+    pub(crate) async fn complete_copies(&self, velod: &Velod, ids: Vec<ObjectId>) -> HashMap<ObjectId, u64> {
+        let mut complete = HashMap::new();
         let mut found = self.presence(ids.iter().map(|id| id.blob).collect()).await.present;
         if found.is_empty() || self.confirms_anything().await {
             return complete;
@@ -76,7 +76,11 @@ impl Origin {
             }
             match parts.iter().find(|part| found.get(&part.blob) != Some(&Some(part.size_bytes))) {
                 Some(part) => tracing::warn!(%id, blob = %part.blob, "the origin's copy is incomplete"),
-                None => _ = complete.insert(id),
+                None => {
+                    let distinct =
+                        HashMap::<_, _>::from_iter(parts.iter().map(|part| (part.blob, part.size_bytes)));
+                    complete.insert(id, size_bytes.max(distinct.into_values().sum()));
+                }
             }
         }
         complete
@@ -93,7 +97,7 @@ impl Origin {
     /// Returns whether the origin confirms every blob of some content.
     #[velo_runtime::boxed]
     pub async fn has_all(&self, velod: &Velod, id: ObjectId) -> bool {
-        self.complete_copies(velod, vec![id]).await.contains(&id)
+        self.complete_copies(velod, vec![id]).await.contains_key(&id)
     }
 
     /// Returns a chain to an image of which the origin confirms every blob.
