@@ -36,8 +36,9 @@ impl Generator {
         model.catalog.add(Content::blob(shape, self.file(is_large)))
     }
 
-    /// Returns a large file of a tree. If the seed has tensors, all but one of them are those of `earlier`.
-    fn weights(&mut self, earlier: Option<&Bytes>) -> Bytes {
+    /// Returns a large file of a tree. If the seed has tensors, all but one of them are those of `earlier`. That one is
+    /// `changed`, or else a random one.
+    fn weights(&mut self, earlier: Option<&Bytes>, changed: Option<usize>) -> Bytes {
         if !self.tests_options {
             return self.file(true);
         }
@@ -48,7 +49,7 @@ impl Generator {
         };
         let header = Value::from_iter((0..TENSORS).map(describe)).to_string();
         let mut bytes = [&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat();
-        let changed = self.rng.random_range(0..TENSORS);
+        let changed = changed.unwrap_or_else(|| self.rng.random_range(0..TENSORS));
         for index in 0..TENSORS {
             match earlier.filter(|_| index != changed) {
                 Some(earlier) => bytes.extend_from_slice(&earlier[bytes.len()..][..size]),
@@ -58,11 +59,12 @@ impl Generator {
         bytes.into()
     }
 
-    /// Returns the put of new content for a job that is repeated. It always has the same size.
+    /// Returns the put of new content for a job that is repeated. It always has the same size, and so has its delta: tensors
+    /// at other offsets span another number of blocks.
     pub fn job_output(&mut self, model: &mut Model, name: Name, base: Option<Item>) -> Action {
         let base = base.filter(|_| self.tests_options);
         let earlier = base.map(|base| &model.catalog[base].files[1].1);
-        let files = vec![("config", self.file(false)), ("weights", self.weights(earlier))];
+        let files = vec![("config", self.file(false)), ("weights", self.weights(earlier, Some(0)))];
         let item = model.catalog.add(Content::tree(files));
         Action::Put { item, name: Some(name), copies: None, while_kept: false, to_origin: false, base }
     }
@@ -85,7 +87,9 @@ impl Generator {
         let changed = self.rng.random_range(0..FILES.len());
         let files = FILES.into_iter().enumerate().map(|(index, (path, is_large))| match earlier {
             Some(item) if index != changed && self.chance(0.7) => model.catalog[item].files[index].clone(),
-            _ if is_large => (path, self.weights(earlier.map(|item| &model.catalog[item].files[index].1))),
+            _ if is_large => {
+                (path, self.weights(earlier.map(|item| &model.catalog[item].files[index].1), None))
+            }
             _ => (path, self.file(false)),
         });
         let tree = Content::tree(files.collect());
