@@ -11,7 +11,7 @@ use velo_tests::namespaces::Hub;
 use velo_tests::services::{redis, redis_command};
 use velo_tests::{Cluster, Node, Settings, bucket, skip, text, wait_until};
 
-use crate::retention::{assert_content, put, stderr, stored_versions};
+use crate::retention::{assert_content, owned_versions, put, stderr, stored_versions};
 
 const SECRET: &str = "a password that has leaked";
 const LATER_UPLOAD: &[u8] = b"this follows the purge";
@@ -98,6 +98,23 @@ fn one_version_is_erased_everywhere_also_on_a_node_that_returns() {
     assert!(!has_secret(&cluster.nodes[2]));
     cluster.nodes[2].ok(&["get", "model", text(&copy)]);
     assert_same(&folder, &copy);
+}
+
+#[test]
+fn the_short_id_of_a_released_directory_means_its_files() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let folder = cluster.path("folder");
+    node.ok(&["ref", "keep", "model", "--versions", "1"]);
+    write_version(&folder, true);
+    let leaked = node.json(&["put", text(&folder), "--name", "model"])["id"].clone();
+    write_version(&folder, false);
+    node.ok(&["put", text(&folder), "--name", "model"]);
+    wait_until("the first version is cache", || owned_versions(node, "model") == [2]);
+    assert!(has_secret(node));
+    let short = &leaked.as_str().expect("an id")["tree:".len()..][..12];
+    assert_eq!(purge(node, &[short, "--yes"], 0)["ids"][0], leaked);
+    assert!(!has_secret(node));
 }
 
 #[test]

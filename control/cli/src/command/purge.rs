@@ -117,8 +117,8 @@ impl Purge {
         }
         if !names.is_empty() && reply.has_uploads {
             node.output.warn(format!(
-                "a cut-off node can publish the purged uploads in a new version: after the return of {names}, check \
-                 `velo ref log {}` for versions that are later than this purge",
+                "a node that runs without contact can publish the purged uploads in a new version: after the return of \
+                 {names}, look for them in the versions of `velo ref log {}`, and purge those that have them",
                 reply.purge.what
             ));
         }

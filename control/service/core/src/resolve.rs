@@ -1,10 +1,12 @@
 //! Resolves an id prefix to a full id.
 
 use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind, Tree, TreeError};
 use velo_order::CollectMap as _;
 use velo_peers::directory::Key;
 use velo_peers::messages::{PeerRequest, PeerResponse};
@@ -14,7 +16,11 @@ use velo_runtime::boxed;
 use crate::cluster::Cluster;
 use crate::directory::{Holders, MAX_LISTED_HOLDERS};
 use crate::peers::{Peers, QUERY_TIMEOUT};
+use crate::transfers::origin::MAX_TABLE_BYTES;
 use crate::velod::{Velod, VelodError};
+
+/// More than the header of a table.
+const PROBE_BYTES: u64 = 4096;
 
 /// Failure to resolve a prefix.
 #[derive(Debug, thiserror::Error)]
@@ -140,7 +146,7 @@ impl Resolver {
         holders
     }
 
-    /// Returns the matching local ids, with their kinds if a pin or a name records them.
+    /// Returns the matching local ids, with their kinds if a pin, a name or the content shows them.
     pub(crate) async fn known_ids(
         &self,
         prefix: &IdPrefix,
@@ -157,6 +163,29 @@ impl Resolver {
         let mut ids: BTreeMap<BlobId, Option<ObjectId>> =
             stored.into_iter().map(|id| (id, None)).collect_map();
         ids.extend(kinds.into_iter().map(|(id, object)| (id, Some(object))));
+        // Earlier versions, uploads and cache have no such record. Several matches are ambiguous anyway.
+        if ids.len() == 1
+            && let Some((&blob, kind @ None)) = ids.iter_mut().next()
+            && self.is_table(blob).await == Some(true)
+        {
+            *kind = Some(ObjectId { kind: ObjectKind::Tree, blob });
+        }
         Ok(ids.into_iter().take(64).collect())
+    }
+
+    /// Returns whether a stored blob is the table of a tree, or `None` if it cannot be read.
+    async fn is_table(&self, blob: BlobId) -> Option<bool> {
+        let (file, offset, size_bytes, _) = self.velod.open(blob, false).await.ok()?;
+        let check = move || {
+            let file = File::from(file);
+            let parse = |limit_bytes: u64| {
+                let mut bytes = vec![0; usize::try_from(size_bytes.min(limit_bytes)).ok()?];
+                file.read_exact_at(&mut bytes, offset).ok()?;
+                Some(Tree::parse(bytes).map(drop))
+            };
+            // The start of a large file is enough to rule it out.
+            Some(!matches!(parse(PROBE_BYTES)?, Err(TreeError::Magic)) && parse(MAX_TABLE_BYTES)?.is_ok())
+        };
+        velo_runtime::spawn_blocking(check).await.ok()?
     }
 }
