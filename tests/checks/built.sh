@@ -92,6 +92,8 @@ checker() {
     659773121  # A cut-off node has written the content of a purged version too.
     534379739  # A put with --ack follows a write of the same content that found no source.
     534379926  # A policy follows a restored name with more than ten versions.
+    3406786033 # A write fails while a purge of its name waits, and its content gets a policy.
+    3406785699 # A team puts purged content again, and a rule releases it.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

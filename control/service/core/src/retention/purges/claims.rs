@@ -98,7 +98,11 @@ async fn keep_copy(context: &Context, write: &Write) -> Result<bool, VelodError>
             && progress.files.contains(&write.id.blob)
     });
     if is_released {
-        context.velod.add_owner(write.id, Owner::Version(write.name.to_string())).await?;
+        // The name takes over the pin of its writer's put, unless it has a later one. That pin would then never end.
+        let roots = context.velod.owners_of(&[write.id]).await?;
+        if !roots.iter().flat_map(|root| root.owners()).any(|owner| matches!(owner, Owner::Put(_))) {
+            context.velod.add_owner(write.id, Owner::Version(write.name.to_string())).await?;
+        }
         context.replication.pin_cached_chain(write.id).await?;
     }
     Ok(true)

@@ -58,7 +58,8 @@ impl Scope<'_> {
         files
     }
 
-    /// Adds roots with their present pins. The order cannot have observed the policies of `unlisted` ones.
+    /// Adds roots with their present pins. The order cannot have observed the policies of `unlisted` ones. Those count as
+    /// earlier, unless the content was put after the purge.
     async fn add_roots(&mut self, mut roots: BTreeSet<ObjectId>, unlisted: bool) -> Result<(), Failure> {
         roots.retain(|root| !self.progress.roots.contains(root) && !self.progress.spared.contains(root));
         if roots.is_empty() {
@@ -67,13 +68,17 @@ impl Scope<'_> {
         let mut pins = pins::of(&self.context.velod, &roots).await?;
         let later = self.later_times();
         for root in roots {
+            let is_put_later = pins.get(&root).is_some_and(|claims| claims.iter().any(&later));
             if let Some(mut claims) = pins.remove(&root) {
                 claims.retain(|claim| !later(claim) && !self.is_foreign(&root, &claim.owner));
                 self.progress.pins.insert(root, claims);
             }
             if self.order.is_timed {
                 self.progress.policies.insert(root, self.order.purge.cutoff_ms);
-            } else if let Some(version) = search::policy_version(self.context, &root).filter(|_| unlisted) {
+            } else if unlisted
+                && !is_put_later
+                && let Some(version) = search::policy_version(self.context, &root)
+            {
                 self.progress.policies.insert(root, version);
             }
             let files = self.files_of(root).await;
