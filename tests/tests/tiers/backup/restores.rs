@@ -68,6 +68,12 @@ fn a_rollback_saves_the_versions_again_that_only_the_backup_lists() {
     assert_gets(node, "long@1", &site.image(1));
 }
 
+fn copied_versions(node: &Node, name: &str) -> BTreeSet<u64> {
+    let usage = node.json(&["du", name]);
+    let items = usage["items"].as_array().into_iter().flatten().filter(|item| item["reason"] == "policy");
+    items.filter_map(|item| item["version"].as_u64()).collect()
+}
+
 #[test]
 fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
     let site = Site::new();
@@ -83,37 +89,55 @@ fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
     let mut new = site.cluster(2);
     new.nodes[0].ok(&["backup", "restore"]);
     new.nodes[0].ok(&["replicate", "long", "--follow", "--copies", "2"]);
-    let copied = |node: &Node| {
-        let usage = node.json(&["du", "long"]);
-        let items = usage["items"].as_array().into_iter().flatten().filter(|item| item["reason"] == "policy");
-        BTreeSet::from_iter(items.filter_map(|item| item["version"].as_u64()))
-    };
     for node in &new.nodes {
-        wait_until("the node has all kept versions", || copied(node) == BTreeSet::from_iter(2..=13));
+        wait_until("the node has all kept versions", || {
+            copied_versions(node, "long") == BTreeSet::from_iter(2..=13)
+        });
     }
     new.nodes[0].stop();
     fs::remove_dir_all(site.path("origin")).expect("a directory");
     assert_gets(&new.nodes[1], "long@2", &site.image(2));
 }
 
-#[test]
-fn restored_versions_leave_space_for_the_next_one() {
-    let site = Site::new();
-    (1..=3).for_each(|version| random_file(&site.image(version), version, 4 << 20));
+/// Restores a name with this many kept versions into a node of 10 MiB, whose policy follows it.
+fn restore_into_small_node(site: &Site, versions: u64, size_bytes: u64) -> Cluster {
     let lost = site.cluster(1);
-    lost.nodes[0].ok(&["backup", "add", "large", "--ack"]);
-    lost.nodes[0].ok(&["ref", "keep", "large", "--versions", "9"]);
-    (1..=2).for_each(|version| _ = lost.nodes[0].ok(&["put", text(&site.image(version)), "--name", "large"]));
+    lost.nodes[0].ok(&["backup", "add", "long", "--ack"]);
+    lost.nodes[0].ok(&["ref", "keep", "long", "--versions", "99"]);
+    for version in 1..=versions {
+        random_file(&site.image(version), version, size_bytes);
+        lost.nodes[0].ok(&["put", text(&site.image(version)), "--name", "long"]);
+    }
     drop(lost);
 
     let origin = site.path("origin");
     let extra = format!("[store]\ncapacity = '10MiB'\n[origin]\nurl = 'file://{}'\n", origin.display());
     let new = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
+    new.nodes[0].ok(&["backup", "restore"]);
+    new.nodes[0].ok(&["replicate", "long", "--follow", "--copies", "1"]);
+    new
+}
+
+#[test]
+fn restored_versions_leave_space_for_the_next_one() {
+    let site = Site::new();
+    let new = restore_into_small_node(&site, 2, 4 << 20);
     let node = &new.nodes[0];
-    node.ok(&["backup", "restore"]);
-    node.ok(&["replicate", "large", "--follow", "--copies", "1"]);
     wait_until("the earlier version is refused", || node.log().contains("no spare space"));
-    node.ok(&["put", text(&site.image(3)), "--name", "large"]);
+    random_file(&site.image(3), 3, 4 << 20);
+    node.ok(&["put", text(&site.image(3)), "--name", "long"]);
+}
+
+#[test]
+fn the_last_copies_of_old_versions_in_the_backup_give_way() {
+    let site = Site::new();
+    let new = restore_into_small_node(&site, 24, 300_000);
+    let node = &new.nodes[0];
+    wait_until("the node has all versions", || copied_versions(node, "long").len() == 24);
+    random_file(&site.image(0), 0, 5 << 20);
+    node.ok(&["put", text(&site.image(0)), "--name", "other"]);
+    assert!(copied_versions(node, "long").is_superset(&(15..=24).collect()));
+    assert_gets(node, "long@1", &site.image(1));
 }
 
 #[test]

@@ -18,7 +18,7 @@ use crate::membership::Tenure;
 
 /// Interval between counts if no work is pending.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between searches for an earlier version that no member has.
+/// The longest interval between searches for an earlier version without a source. The origin may only have been away.
 const LOST_INTERVAL: Duration = Duration::from_mins(10);
 /// Time within which the members of a zone are seen again after its outage.
 const RETURN_TIME: Duration = Duration::from_secs(15);
@@ -282,7 +282,8 @@ impl Reviews {
         } else if count.has_source() || demands.iter().any(|demand| demand.urgency() != Urgency::Spare) {
             IDLE_INTERVAL
         } else {
-            LOST_INTERVAL
+            review.busy_interval = (review.busy_interval * 2).clamp(IDLE_INTERVAL, LOST_INTERVAL);
+            review.busy_interval
         };
         self.advance(now + interval, id);
         decision

@@ -54,7 +54,7 @@ pub(crate) struct Wanted {
 }
 
 /// Decides whether the search for an id may end.
-type IsEnough<'a> = &'a (dyn Fn(&ObjectId, &CopyCount) -> bool + Sync);
+pub(super) type IsEnough<'a> = &'a (dyn Fn(&ObjectId, &CopyCount) -> bool + Sync);
 
 /// Counts copies.
 #[derive(Clone)]

@@ -45,6 +45,10 @@ impl Versions for Arc<Retention> {
         }
     }
 
+    fn has_backup(&self, name: &RefName) -> bool {
+        self.history.backup.policy(name).is_some()
+    }
+
     fn may_lack_saved(&self, name: &RefName) -> bool {
         Retention::may_lack_saved(self, name)
     }

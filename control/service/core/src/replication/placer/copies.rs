@@ -1,9 +1,10 @@
 //! Fetches, pins and releases the copies on this node.
 //!
 //! The versions that only a rule keeps get spare space. They leave a reserve for the next version, and the oldest give
-//! way if that shrinks or a write or fetch finds the store full. The last copy that counts never does.
+//! way if that shrinks or a write or fetch finds the store full. The last copy that counts does so only for
+//! an old version in the backup.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use velo_runtime::task::{catch_panic, run_to_completion};
 use velo_socket::Priority;
 
 use super::{PAUSE_FACTOR, Placer, SWEEP_INTERVAL, TABLE, TICK};
+use crate::replication::counter::IsEnough;
 use crate::replication::service::now;
 use crate::velod::{VelodError, store_available_bytes};
 
@@ -350,10 +352,10 @@ impl Placer {
         };
         spares.sort_by_cached_key(|id| self.replication.demands_of(*id).into_iter().map(written_ms).max());
         let is_pinned_elsewhere = |_: &ObjectId, count: &CopyCount| {
-            count.reports.values().any(|copy| copy.presence == Presence::Pinned)
+            count.in_origin || count.reports.values().any(|copy| copy.presence == Presence::Pinned)
         };
         for batch in spares.chunks(MAX_POLICY_IDS) {
-            let counts = self.counter.count_others(batch, &is_pinned_elsewhere).await;
+            let counts = self.count_elsewhere(batch, &is_pinned_elsewhere).await;
             for id in batch.iter().filter(|id| is_pinned_elsewhere(id, &counts[id])) {
                 if self.available_bytes().await? >= needed_bytes {
                     return Ok(true);
@@ -364,13 +366,33 @@ impl Placer {
         Ok(self.available_bytes().await? > before_bytes)
     }
 
+    /// Counts the copies that let earlier versions give way. The origin counts only for those that have left the record of
+    /// a name with a backup. A restore can bring back more of them than the nodes can hold.
+    async fn count_elsewhere(
+        &self,
+        ids: &[ObjectId],
+        is_enough: IsEnough<'_>,
+    ) -> HashMap<ObjectId, CopyCount> {
+        let is_saved = |demand: &Demand| {
+            matches!(demand.purpose, Purpose::Kept { is_archived: true, .. })
+                && demand.name.as_ref().is_some_and(|name| self.versions.has_backup(name))
+        };
+        let needs_no_origin = |id: &ObjectId, count: &CopyCount| {
+            let demands = self.replication.demands_of(*id);
+            is_enough(id, count) || demands.is_empty() || !demands.iter().all(is_saved)
+        };
+        let mut counts = self.counter.count_others(ids, is_enough).await;
+        self.counter.add_origin(&mut counts, &needs_no_origin).await;
+        counts
+    }
+
     async fn give_way(&self, id: ObjectId) {
-        let counts_elsewhere = |_: &ObjectId, count: &CopyCount| count.counted().next().is_some();
+        let counts_elsewhere =
+            |_: &ObjectId, count: &CopyCount| count.in_origin || count.counted().next().is_some();
         for attempt in 0..GIVE_WAY_ATTEMPTS {
             let _withdrawal = self.replication.withdraw(&[id]);
             self.replication.keeper.lock().set_withdrawn(&id, true);
-            let count =
-                self.counter.count_others(&[id], &counts_elsewhere).await.remove(&id).unwrap_or_default();
+            let count = self.count_elsewhere(&[id], &counts_elsewhere).await.remove(&id).unwrap_or_default();
             let is_spare = self
                 .urgency(&id, &self.replication.demands_of(id))
                 .is_none_or(|urgency| urgency == Urgency::Spare);
@@ -384,7 +406,7 @@ impl Placer {
                 gives_way
             };
             if gives_way {
-                tracing::warn!(%id, "the store is nearly full: releasing an earlier version that another node keeps");
+                tracing::warn!(%id, "the store is nearly full: releasing an earlier version that has another copy");
                 self.unpin(id).await;
                 return self.mark_dirty(id);
             }

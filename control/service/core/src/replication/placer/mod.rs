@@ -60,6 +60,9 @@ pub(crate) trait Versions: Send + Sync {
     /// holder measures their age from its start.
     fn unexpired(&self, name: &RefName) -> HashSet<ObjectId>;
 
+    /// Returns whether the versions of a name are backed up.
+    fn has_backup(&self, name: &RefName) -> bool;
+
     /// Returns whether the backup may have versions that the rule of a name keeps, and that this node does not know.
     fn may_lack_saved(&self, name: &RefName) -> bool;
 
