@@ -154,7 +154,8 @@ impl Resolver {
         let mut kinds: HashMap<BlobId, ObjectId> = HashMap::new();
         {
             let refs = self.names.lock();
-            let ref_targets = refs.iter_live().filter_map(|state| state.current.id());
+            let versions = refs.iter_live().flat_map(|state| &state.current.record.values);
+            let ref_targets = versions.filter_map(|value| value.id);
             kinds.extend(ref_targets.filter(|id| prefix.matches(&id.blob)).map(|id| (id.blob, id)));
         }
         let pins = self.velod.pins().await?;
@@ -163,7 +164,7 @@ impl Resolver {
         let mut ids: BTreeMap<BlobId, Option<ObjectId>> =
             stored.into_iter().map(|id| (id, None)).collect_map();
         ids.extend(kinds.into_iter().map(|(id, object)| (id, Some(object))));
-        // Earlier versions, uploads and cache have no such record. Several matches are ambiguous anyway.
+        // Other versions and cache have no such record. Several matches are ambiguous anyway.
         if ids.len() == 1
             && let Some((&blob, kind @ None)) = ids.iter_mut().next()
             && self.is_table(blob).await == Some(true)

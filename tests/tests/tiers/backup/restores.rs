@@ -88,6 +88,8 @@ fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
 
     let mut new = site.cluster(2);
     new.nodes[0].ok(&["backup", "restore"]);
+    let fifth = velo_object::BlobId::of(&fs::read(site.image(5)).expect("a file")).to_hex();
+    assert_gets(&new.nodes[0], &fifth[..12], &site.image(5));
     new.nodes[0].ok(&["replicate", "long", "--follow", "--copies", "2"]);
     for node in &new.nodes {
         wait_until("the node has all kept versions", || {

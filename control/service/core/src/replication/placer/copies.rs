@@ -366,23 +366,17 @@ impl Placer {
         Ok(self.available_bytes().await? > before_bytes)
     }
 
-    /// Counts the copies that let earlier versions give way. The origin counts only for those that have left the record of
-    /// a name with a backup. A restore can bring back more of them than the nodes can hold.
+    /// Counts the copies that let earlier versions give way. The origin counts only for old ones that the backup
+    /// lists. A restore can bring back more of them than the nodes can hold.
     async fn count_elsewhere(
         &self,
         ids: &[ObjectId],
         is_enough: IsEnough<'_>,
     ) -> HashMap<ObjectId, CopyCount> {
-        let is_saved = |demand: &Demand| {
-            matches!(demand.purpose, Purpose::Kept { is_archived: true, .. })
-                && demand.name.as_ref().is_some_and(|name| self.versions.has_backup(name))
-        };
-        let needs_no_origin = |id: &ObjectId, count: &CopyCount| {
-            let demands = self.replication.demands_of(*id);
-            is_enough(id, count) || demands.is_empty() || !demands.iter().all(is_saved)
-        };
         let mut counts = self.counter.count_others(ids, is_enough).await;
-        self.counter.add_origin(&mut counts, &needs_no_origin).await;
+        let alone = Vec::from_iter(ids.iter().copied().filter(|id| !is_enough(id, &counts[id])));
+        let saved = self.old_and_saved(alone).await;
+        self.counter.add_origin(&mut counts, &|id, _| !saved.contains(id)).await;
         counts
     }
 

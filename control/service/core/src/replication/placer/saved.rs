@@ -2,10 +2,12 @@
 //!
 //! Only the members that a policy prefers ask, and only while they lack a version. A member that has fetched one remembers it.
 
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use velo_object::ObjectId;
 use velo_peers::refs::{HISTORY, RefName, Value};
+use velo_peers::replication::{Demand, Purpose};
 
 use super::Placer;
 use crate::replication::service::now;
@@ -13,7 +15,7 @@ use crate::replication::service::now;
 /// Time for which the answer of the backup is used.
 const ANSWER_TIME: Duration = Duration::from_secs(3600);
 /// The pause after a question that the backup has not answered.
-const RETRY_PAUSE: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_secs(50);
 
 /// The versions that the backup has listed for a name.
 pub(super) struct Listed {
@@ -35,6 +37,28 @@ impl Placer {
     /// Returns the one of them that has this content.
     pub(super) fn saved_version(&self, name: &RefName, id: ObjectId) -> Option<Value> {
         self.saved_versions(name).into_iter().find(|value| value.id == Some(id))
+    }
+
+    /// Returns the ids that only the rules of backed-up names keep, that have left the records, and that the backup lists.
+    pub(super) async fn old_and_saved(&self, ids: Vec<ObjectId>) -> HashSet<ObjectId> {
+        let name_if_old = |demand: Demand| {
+            let is_old = matches!(demand.purpose, Purpose::Kept { is_archived: true, .. });
+            demand.name.filter(|name| is_old && self.versions.has_backup(name))
+        };
+        let mut by_name = BTreeMap::<RefName, HashSet<ObjectId>>::new();
+        for id in ids {
+            let names: Option<Vec<RefName>> =
+                self.replication.demands_of(id).into_iter().map(name_if_old).collect();
+            names.into_iter().flatten().for_each(|name| _ = by_name.entry(name).or_default().insert(id));
+        }
+        let (mut saved, mut unsaved) = (HashSet::new(), HashSet::new());
+        for (name, ids) in by_name {
+            let versions = self.versions.saved(&name).await.unwrap_or_default();
+            let listed: HashSet<ObjectId> = versions.iter().filter_map(|value| value.id).collect();
+            saved.extend(&ids & &listed);
+            unsaved.extend(&ids - &listed);
+        }
+        &saved - &unsaved
     }
 
     /// Has the backup asked for a name if that is due, or forgets its answer if this node has no use for it.
@@ -59,7 +83,8 @@ impl Placer {
                 self.listing_wanted.notified().await;
                 continue;
             };
-            let versions = self.versions.saved(&name).await;
+            // An empty mount point lists nothing.
+            let versions = self.versions.saved(&name).await.filter(|versions| !versions.is_empty());
             if let Some(listed) = self.listed.lock().get_mut(&name) {
                 match versions {
                     Some(versions) => listed.versions = versions,
