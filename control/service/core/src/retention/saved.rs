@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn a_rule_keeps_saved_versions_by_number_and_by_age() {
-        let (record, saved) = (versions(21..=30), versions(1..=30));
+        let record = versions(21..=30);
+        let saved = versions(1..=30);
         assert_eq!(kept(Rule { versions: 12, age_ms: 0 }, &record, &saved), [20, 19]);
         assert_eq!(kept(Rule { versions: 0, age_ms: 13 }, &record, &saved), [20, 19, 18]);
         let with_archive = versions([19].into_iter().chain(21..=30));

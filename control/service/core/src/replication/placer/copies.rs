@@ -374,8 +374,9 @@ impl Placer {
         is_enough: IsEnough<'_>,
     ) -> HashMap<ObjectId, CopyCount> {
         let mut counts = self.counter.count_others(ids, is_enough).await;
-        let alone = Vec::from_iter(ids.iter().copied().filter(|id| !is_enough(id, &counts[id])));
-        let saved = self.old_and_saved(alone).await;
+        let alone = ids.iter().filter(|id| !is_enough(id, &counts[*id]));
+        let demands = Vec::from_iter(alone.map(|id| (*id, self.replication.demands_of(*id))));
+        let saved = self.saved.old_and_saved(demands).await;
         self.counter.add_origin(&mut counts, &|id, _| !saved.contains(id)).await;
         counts
     }

@@ -27,6 +27,7 @@ use velo_peers::retention::NamePattern;
 use velo_runtime::task::joined;
 
 pub use self::reviews::{LastCopy, Unmet};
+use self::saved::SavedVersions;
 use super::counter::Counter;
 use super::demands::Followed;
 use super::rollout::Rollouts;
@@ -131,7 +132,8 @@ pub struct Placer {
     replication: Arc<Replication>,
     rollouts: Arc<Rollouts>,
     counter: Counter,
-    versions: Box<dyn Versions>,
+    versions: Arc<dyn Versions>,
+    saved: SavedVersions,
     names: Arc<ReplacedVersions>,
     /// The setting `replication.kept_versions`.
     copies_kept_versions: bool,
@@ -145,15 +147,10 @@ pub struct Placer {
     ended: Mutex<BTreeMap<ObjectId, bool>>,
     /// The changes of [`TABLE`] that are not stored yet.
     unsaved: Mutex<BTreeMap<RefName, Option<NameVersion>>>,
-    /// The answers of the backup, for the names of which this node lacks a kept version.
-    listed: Mutex<BTreeMap<RefName, saved::Listed>>,
-    /// The names for which the backup is to be asked.
-    unlisted: Mutex<BTreeSet<RefName>>,
     /// Locked from the withdrawal of copies until their release.
     withdrawing: tokio::sync::Mutex<()>,
     /// Locked while a pin is removed, which must not overtake a new one.
     unpinning: tokio::sync::Mutex<()>,
-    listing_wanted: Notify,
     review_wanted: Notify,
     release_wanted: Notify,
     space_wanted: Notify,
@@ -186,12 +183,14 @@ impl Placer {
             id_policy_changes: 0,
             id_policies: BTreeMap::new(),
         };
+        let versions: Arc<dyn Versions> = Arc::new(versions);
         Ok(Self {
             reviews: Mutex::new(Reviews::new(replication.node, repair_after)),
             replication,
             rollouts,
             counter,
-            versions: Box::new(versions),
+            saved: SavedVersions::new(Arc::clone(&versions)),
+            versions,
             names,
             copies_kept_versions,
             inputs: Mutex::new(inputs),
@@ -199,11 +198,8 @@ impl Placer {
             dirty: Mutex::default(),
             ended: Mutex::default(),
             unsaved: Mutex::default(),
-            listed: Mutex::default(),
-            unlisted: Mutex::default(),
             withdrawing: tokio::sync::Mutex::default(),
             unpinning: tokio::sync::Mutex::default(),
-            listing_wanted: Notify::new(),
             review_wanted: Notify::new(),
             release_wanted: Notify::new(),
             space_wanted: Notify::new(),
@@ -220,7 +216,11 @@ impl Placer {
                 velo_runtime::tick(TICK).await;
             }
             self.refresh().await;
-            tokio::join!(self.review_loop(), self.release_loop(), self.space_loop(), self.listing_loop());
+            let listings = self.saved.listing_loop(|name| {
+                self.names.written_names.lock().insert(name);
+                self.replication.changed.notify_one();
+            });
+            tokio::join!(self.review_loop(), self.release_loop(), self.space_loop(), listings);
         };
         tokio::join!(self.fetch_loop(), releases);
     }
@@ -363,7 +363,7 @@ impl Placer {
             }
             if demand.requirement().is_some() && self.rollouts.roles.is_preferred_by(&demand) {
                 is_preferred = true;
-                for Value { id, written_ms, .. } in self.saved_versions(name) {
+                for Value { id, written_ms, .. } in self.saved.next(name) {
                     id.into_iter().for_each(|id| add(id, Purpose::Kept { written_ms, is_archived: true }));
                 }
             }
@@ -385,7 +385,7 @@ impl Placer {
                 }
             }
         }
-        self.follow_backup(name, is_preferred);
+        self.saved.follow(name, is_preferred && self.copies_kept_versions);
         if pinned != followed.pinned {
             self.unsaved.lock().insert(name.clone(), pinned);
         }

@@ -127,7 +127,7 @@ impl Placer {
         }
         // A fetch for a version of the backup can outlast its lease.
         for name in self.replication.demands_of(id).into_iter().filter_map(|demand| demand.name) {
-            if let Some(value) = self.saved_version(&name, id) {
+            if let Some(value) = self.saved.find(&name, id) {
                 self.versions.remember(name, value).await?;
             }
         }

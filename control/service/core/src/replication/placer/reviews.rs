@@ -207,7 +207,7 @@ impl Placer {
         kept.filter_map(|demand| demand.name.clone()).chain(bound).find_map(|name| {
             let Some(value) = self.versions.known(&name).into_iter().find(|value| value.id == Some(id))
             else {
-                return self.saved_version(&name, id).map(|value| (name, value));
+                return self.saved.find(&name, id).map(|value| (name, value));
             };
             let unexpired = self.versions.unexpired(&name);
             (unexpired.is_empty() || unexpired.contains(&id)).then_some((name, value))

@@ -2,14 +2,17 @@
 //!
 //! Only the members that a policy prefers ask, and only while they lack a version. A member that has fetched one remembers it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use velo_object::ObjectId;
 use velo_peers::refs::{HISTORY, RefName, Value};
 use velo_peers::replication::{Demand, Purpose};
 
-use super::Placer;
+use super::Versions;
 use crate::replication::service::now;
 
 /// Time for which the answer of the backup is used.
@@ -18,16 +21,30 @@ const ANSWER_TIME: Duration = Duration::from_secs(3600);
 const RETRY_PAUSE: Duration = Duration::from_secs(50);
 
 /// The versions that the backup has listed for a name.
-pub(super) struct Listed {
+struct Listed {
     versions: Vec<Value>,
     /// The time of the next question.
     due: Instant,
 }
 
-impl Placer {
+/// The placer's view of the backup.
+pub(super) struct SavedVersions {
+    versions: Arc<dyn Versions>,
+    /// The answers for the names of which this node lacks a kept version.
+    listed: Mutex<BTreeMap<RefName, Listed>>,
+    /// The names for which the backup is to be asked.
+    unlisted: Mutex<BTreeSet<RefName>>,
+    listing_wanted: Notify,
+}
+
+impl SavedVersions {
+    pub(super) fn new(versions: Arc<dyn Versions>) -> Self {
+        Self { versions, listed: Mutex::default(), unlisted: Mutex::default(), listing_wanted: Notify::new() }
+    }
+
     /// Returns the next kept versions of a name that this node knows only from the backup. They are few, because each
     /// review of one asks the origin for all its files.
-    pub(super) fn saved_versions(&self, name: &RefName) -> Vec<Value> {
+    pub(super) fn next(&self, name: &RefName) -> Vec<Value> {
         let Some(listed) = self.listed.lock().get(name).map(|listed| listed.versions.clone()) else {
             return Vec::new();
         };
@@ -35,23 +52,23 @@ impl Placer {
     }
 
     /// Returns the one of them that has this content.
-    pub(super) fn saved_version(&self, name: &RefName, id: ObjectId) -> Option<Value> {
-        self.saved_versions(name).into_iter().find(|value| value.id == Some(id))
+    pub(super) fn find(&self, name: &RefName, id: ObjectId) -> Option<Value> {
+        self.next(name).into_iter().find(|value| value.id == Some(id))
     }
 
     /// Returns the ids that only the rules of backed-up names keep, that have left the records, and that the backup lists.
-    pub(super) async fn old_and_saved(&self, ids: Vec<ObjectId>) -> HashSet<ObjectId> {
+    pub(super) async fn old_and_saved(&self, demands: Vec<(ObjectId, Vec<Demand>)>) -> HashSet<ObjectId> {
         let name_if_old = |demand: Demand| {
             let is_old = matches!(demand.purpose, Purpose::Kept { is_archived: true, .. });
             demand.name.filter(|name| is_old && self.versions.has_backup(name))
         };
         let mut by_name = BTreeMap::<RefName, HashSet<ObjectId>>::new();
-        for id in ids {
-            let names: Option<Vec<RefName>> =
-                self.replication.demands_of(id).into_iter().map(name_if_old).collect();
+        for (id, demands) in demands {
+            let names: Option<Vec<RefName>> = demands.into_iter().map(name_if_old).collect();
             names.into_iter().flatten().for_each(|name| _ = by_name.entry(name).or_default().insert(id));
         }
-        let (mut saved, mut unsaved) = (HashSet::new(), HashSet::new());
+        let mut saved = HashSet::new();
+        let mut unsaved = HashSet::new();
         for (name, ids) in by_name {
             let versions = self.versions.saved(&name).await.unwrap_or_default();
             let listed: HashSet<ObjectId> = versions.iter().filter_map(|value| value.id).collect();
@@ -62,8 +79,8 @@ impl Placer {
     }
 
     /// Has the backup asked for a name if that is due, or forgets its answer if this node has no use for it.
-    pub(super) fn follow_backup(&self, name: &RefName, is_preferred: bool) {
-        if !(is_preferred && self.copies_kept_versions && self.versions.may_lack_saved(name)) {
+    pub(super) fn follow(&self, name: &RefName, takes_copies: bool) {
+        if !(takes_copies && self.versions.may_lack_saved(name)) {
             self.listed.lock().remove(name);
             return;
         }
@@ -77,7 +94,8 @@ impl Placer {
         }
     }
 
-    pub(super) async fn listing_loop(&self) {
+    /// Asks the backup, and reports each name afterwards. Never returns.
+    pub(super) async fn listing_loop(&self, report: impl Fn(RefName)) {
         loop {
             let Some(name) = self.unlisted.lock().pop_first() else {
                 self.listing_wanted.notified().await;
@@ -91,8 +109,7 @@ impl Placer {
                     None => listed.due = now() + RETRY_PAUSE,
                 }
             }
-            self.names.written_names.lock().insert(name);
-            self.replication.changed.notify_one();
+            report(name);
         }
     }
 }
