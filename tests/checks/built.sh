@@ -94,6 +94,7 @@ checker() {
     534379926  # A policy follows a restored name with more than ten versions.
     3406786033 # A write fails while a purge of its name waits, and its content gets a policy.
     3406785699 # A team puts purged content again, and a rule releases it.
+    3835072290 # A rule changes while the origin is unmounted, and the cluster is lost soon after.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

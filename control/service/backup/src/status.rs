@@ -27,6 +27,10 @@ pub(crate) async fn view(
     let context = tasks.confirmed_context().await?;
     let cluster = cluster.unwrap_or(&context.cluster);
     let is_own = cluster == context.cluster;
+    // After an outage, the names can be saved while a changed rule still waits for the next pass.
+    if is_own && context.core.backup.policies.lock().iter().next().is_some() {
+        let _ = tokio::time::timeout(crate::LOOKUP_TIMEOUT, context.save_settings()).await;
+    }
     let entries = context.manifest.entries(cluster, only).await?;
     let mut groups: BTreeMap<RefName, &[Entry]> = BTreeMap::new();
     for (name, value) in covered_names(&context.core) {
