@@ -95,6 +95,7 @@ checker() {
     3406786033 # A write fails while a purge of its name waits, and its content gets a policy.
     3406785699 # A team puts purged content again, and a rule releases it.
     3835072290 # A rule changes while the origin is unmounted, and the cluster is lost soon after.
+    2300992905 # A node returns from an archive after its clock was ahead, and meets a restarted one.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

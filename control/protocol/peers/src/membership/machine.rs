@@ -33,6 +33,10 @@ const MAX_QUEUED_EVENTS: usize = 1024;
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two reports of an unknown key.
 const WARNING_INTERVAL: Duration = Duration::from_secs(2);
+/// After this many new generations within the interval, datagrams are dropped for the rest of it. A member that knows a much
+/// higher generation as down answers each new one with the demand for another, as fast as the network allows.
+const MAX_RENEWALS: u32 = 8;
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The configuration of gossip.
 #[derive(Debug)]
@@ -236,6 +240,8 @@ pub struct Machine {
     /// The end of the last suspicion.
     suspects_until: Option<Instant>,
     evidence: Evidence,
+    /// The end of the interval of the last new generation, and their number in it.
+    renewals: Option<(Instant, u32)>,
     last_warning: Option<Instant>,
     last_recount: Option<Instant>,
 }
@@ -276,6 +282,7 @@ impl Machine {
             resting_gossip: None,
             suspects_until: None,
             evidence: Evidence::default(),
+            renewals: None,
             last_warning: None,
             last_recount: None,
         }
@@ -283,12 +290,20 @@ impl Machine {
 
     /// Handles a received datagram. `wall_ms` is the Unix time, for the grace period of the previous key.
     pub fn handle_datagram(&mut self, now: Instant, wall_ms: u64, datagram: &[u8]) {
+        self.renewals.take_if(|(until, _)| *until <= now);
+        if self.renewals.is_some_and(|(_, count)| count >= MAX_RENEWALS) {
+            return;
+        }
         let opened = self.sealer.open(&self.keyring.lock(), datagram, wall_ms);
         match opened {
             Ok((sender, _)) if self.blocked.contains(&sender) => {}
             Ok((sender, plaintext)) => {
                 self.admission.lock().set_sender(sender);
+                let generation = self.foca.identity().generation;
                 self.run_foca(now, "a datagram", |foca, runtime| foca.handle_data(&plaintext, runtime));
+                if self.foca.identity().generation != generation {
+                    self.renewals.get_or_insert((now + RENEWAL_INTERVAL, 0)).1 += 1;
+                }
                 if self.admission.lock().is_reply() {
                     self.evidence.record_reply(now, sender);
                 }
