@@ -100,8 +100,8 @@ fn one_version_is_erased_everywhere_also_on_a_node_that_returns() {
     assert_same(&folder, &copy);
 }
 
-#[test]
-fn the_short_id_of_a_released_directory_means_its_files() {
+/// Purges the first version of a name by its short id, after the name has reached the version `last`.
+fn purge_a_released_directory_by_its_short_id(last: u64) {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let folder = cluster.path("folder");
@@ -109,12 +109,25 @@ fn the_short_id_of_a_released_directory_means_its_files() {
     write_version(&folder, true);
     let leaked = node.json(&["put", text(&folder), "--name", "model"])["id"].clone();
     write_version(&folder, false);
-    node.ok(&["put", text(&folder), "--name", "model"]);
-    wait_until("the first version is cache", || owned_versions(node, "model") == [2]);
+    for version in 2..=last {
+        random_file(&folder.join("own"), 100 + version, 100);
+        node.ok(&["put", text(&folder), "--name", "model"]);
+    }
+    wait_until("the first version is cache", || owned_versions(node, "model") == [last]);
     assert!(has_secret(node));
     let short = &leaked.as_str().expect("an id")["tree:".len()..][..12];
     assert_eq!(purge(node, &[short, "--yes"], 0)["ids"][0], leaked);
     assert!(!has_secret(node));
+}
+
+#[test]
+fn the_short_id_of_a_released_directory_means_its_files() {
+    purge_a_released_directory_by_its_short_id(2);
+}
+
+#[test]
+fn the_short_id_of_a_directory_that_has_left_the_record_means_its_files() {
+    purge_a_released_directory_by_its_short_id(12);
 }
 
 #[test]
