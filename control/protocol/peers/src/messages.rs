@@ -415,6 +415,33 @@ impl PeerRequest {
         }
     }
 
+    /// Returns whether the request is sent again if its response is lost. That holds for the questions about content and for
+    /// the orders that are polled: their repetition is harmless, and the result of a command depends on each response.
+    pub fn may_be_repeated(&self) -> bool {
+        use RetentionRequest::{Fetch, History, Lacks, Outcomes, Parts, Preview, Supplies};
+        matches!(
+            self,
+            Self::Have { .. }
+                | Self::Find { .. }
+                | Self::FindPrefix(_)
+                | Self::Trees(_)
+                | Self::Resolve(_)
+                | Self::HasUploaded(..)
+                | Self::Copy(CopyRequest::Count { .. } | CopyRequest::Secure { .. })
+                | Self::Rollout(RolloutRequest::State(_))
+                | Self::Upload(UploadRequest::Held(_) | UploadRequest::Copy(_))
+                | Self::Retention(
+                    Supplies(_)
+                        | History(_)
+                        | Fetch { .. }
+                        | Parts(_)
+                        | Preview(_)
+                        | Outcomes(_)
+                        | Lacks { .. }
+                )
+        )
+    }
+
     /// Returns whether the request is within the size limits.
     pub fn within_limits(&self) -> bool {
         match self {

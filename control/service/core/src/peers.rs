@@ -70,12 +70,6 @@ impl From<PeerError> for Failure {
     }
 }
 
-/// Returns whether a request only asks where content is, so that its repetition is harmless.
-fn is_search(request: &PeerRequest) -> bool {
-    use PeerRequest::{Find, FindPrefix, Have, Trees};
-    matches!(request, Have { .. } | Find { .. } | FindPrefix(_) | Trees(_))
-}
-
 /// A client for the control services of other nodes.
 #[derive(Clone)]
 pub struct Peers {
@@ -105,8 +99,8 @@ impl Peers {
         self.check_release(node, timeout).await?;
         let deadline = Instant::now() + timeout;
         match self.exchange(node, request, timeout).await {
-            // A session can end while its peer is healthy, and a search would then miss that peer's content.
-            Err(PeerError::Unreachable(..)) if is_search(request) && Instant::now() < deadline => {
+            // A session can end while its peer is healthy. A search would then miss its content, and a write its copy.
+            Err(PeerError::Unreachable(..)) if request.may_be_repeated() && Instant::now() < deadline => {
                 self.exchange(node, request, deadline - Instant::now()).await
             }
             result => result,
