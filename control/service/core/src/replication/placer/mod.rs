@@ -216,13 +216,16 @@ impl Placer {
                 velo_runtime::tick(TICK).await;
             }
             self.refresh().await;
-            let listings = self.saved.listing_loop(|name| {
-                self.names.written_names.lock().insert(name);
-                self.replication.changed.notify_one();
-            });
+            let listings = self.saved.listing_loop(|name| self.derive_again(name));
             tokio::join!(self.review_loop(), self.release_loop(), self.space_loop(), listings);
         };
         tokio::join!(self.fetch_loop(), releases);
+    }
+
+    /// Has the demands of a name derived at the next pass.
+    fn derive_again(&self, name: RefName) {
+        self.names.written_names.lock().insert(name);
+        self.replication.changed.notify_one();
     }
 
     async fn fetch_loop(self: &Arc<Self>) {

@@ -99,8 +99,7 @@ impl Placer {
         if let Some(lease) = self.leases.lock().get_mut(&id).and_then(|leases| leases.get_mut(name)) {
             lease.until = now();
         }
-        self.names.written_names.lock().insert(name.clone());
-        self.replication.changed.notify_one();
+        self.derive_again(name.clone());
     }
 
     /// Removes the leases that have ended, and returns their ids.

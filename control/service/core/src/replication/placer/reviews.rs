@@ -141,6 +141,12 @@ impl Placer {
         for (&id, demands) in &batch {
             demands.iter().for_each(|demand| self.note_if_established(id, demand, demands, &counts));
             let count = &counts[&id];
+            if !count.has_source() {
+                let names = demands.iter().filter_map(|demand| demand.name.as_ref());
+                names
+                    .filter(|name| self.saved.note_missing(name, id))
+                    .for_each(|name| self.derive_again(name.clone()));
+            }
             let decision = self.reviews.lock().handle_count(now(), id, demands, count);
             if !decision.orders.is_empty() {
                 let holders = count.assigned().chain(decision.orders.iter().copied()).take(MAX_COPIES.into());

@@ -2,13 +2,15 @@
 //!
 //! Only the members that a policy prefers ask, and only while they lack a version. A member that has fetched one remembers it.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use velo_object::ObjectId;
+use velo_order::Order as _;
 use velo_peers::refs::{HISTORY, RefName, Value};
 use velo_peers::replication::{Demand, Purpose};
 
@@ -25,6 +27,10 @@ struct Listed {
     versions: Vec<Value>,
     /// The time of the next question.
     due: Instant,
+    /// The number of answers so far.
+    round: u64,
+    /// The last round in which a review has found no source for some content.
+    missed: HashMap<ObjectId, u64>,
 }
 
 /// The placer's view of the backup.
@@ -43,12 +49,23 @@ impl SavedVersions {
     }
 
     /// Returns the next kept versions of a name that this node knows only from the backup. They are few, because each
-    /// review of one asks the origin for all its files.
+    /// review of one asks the origin for all its files. Those without a source come last, or they would block the rest.
     pub(super) fn next(&self, name: &RefName) -> Vec<Value> {
-        let Some(listed) = self.listed.lock().get(name).map(|listed| listed.versions.clone()) else {
-            return Vec::new();
-        };
-        self.versions.kept_among_saved(name, &listed).into_iter().take(HISTORY).collect()
+        let listed =
+            self.listed.lock().get(name).map(|listed| (listed.versions.clone(), listed.missed.clone()));
+        let Some((versions, missed)) = listed else { return Vec::new() };
+        let mut kept = self.versions.kept_among_saved(name, &versions);
+        kept.order_by_key(|value| (value.id.and_then(|id| missed.get(&id)), Reverse(value.version)));
+        kept.truncate(HISTORY);
+        kept
+    }
+
+    /// Records that a version has no source. Returns whether that can change [`Self::next`], which it does once in a round.
+    pub(super) fn note_missing(&self, name: &RefName, id: ObjectId) -> bool {
+        self.listed.lock().get_mut(name).is_some_and(|listed| {
+            listed.versions.iter().any(|value| value.id == Some(id))
+                && listed.missed.insert(id, listed.round) != Some(listed.round)
+        })
     }
 
     /// Returns the one of them that has this content.
@@ -86,7 +103,8 @@ impl SavedVersions {
         }
         let now = now();
         let mut all = self.listed.lock();
-        let listed = all.entry(name.clone()).or_insert(Listed { versions: Vec::new(), due: now });
+        let unasked = || Listed { versions: Vec::new(), due: now, round: 0, missed: HashMap::new() };
+        let listed = all.entry(name.clone()).or_insert_with(unasked);
         if listed.due <= now {
             listed.due = now + ANSWER_TIME;
             self.unlisted.lock().insert(name.clone());
@@ -105,7 +123,10 @@ impl SavedVersions {
             let versions = self.versions.saved(&name).await.filter(|versions| !versions.is_empty());
             if let Some(listed) = self.listed.lock().get_mut(&name) {
                 match versions {
-                    Some(versions) => listed.versions = versions,
+                    Some(versions) => {
+                        listed.versions = versions;
+                        listed.round += 1;
+                    }
                     None => listed.due = now() + RETRY_PAUSE,
                 }
             }
