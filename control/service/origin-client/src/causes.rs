@@ -1,6 +1,7 @@
 //! Walks the sources of an error. The useful part, such as a DNS error, is at the end of the chain.
 
 use std::error::Error;
+use std::io;
 
 use crate::RemoteError;
 
@@ -30,6 +31,10 @@ pub(super) fn error_chain(error: &(dyn Error + 'static)) -> String {
 /// Converts the error of an origin that is a folder.
 pub(super) fn folder_error(url: &str, error: &object_store::Error) -> RemoteError {
     let url = url.to_owned();
+    let mut io_errors = chain(error).filter_map(|cause| cause.downcast_ref::<io::Error>());
+    if io_errors.any(|cause| cause.kind() == io::ErrorKind::ReadOnlyFilesystem) {
+        return RemoteError::Denied { url, reason: "its file system is mounted read-only".to_owned() };
+    }
     match error {
         object_store::Error::NotFound { .. } => RemoteError::NotFound(url),
         object_store::Error::Precondition { .. } => RemoteError::Changed(url),
