@@ -4,7 +4,7 @@ use axum::Json;
 use velo_api::{PurgeReply, PurgeRequest, PurgeView, Right, routes};
 use velo_core::audit::Kind;
 use velo_core::retention::{PurgeError, PurgePlan, PurgeSubject, Team};
-use velo_object::{Failure, FailureCode};
+use velo_object::{Failure, FailureCode, ObjectId};
 use velo_peers::access::Releasing;
 use velo_peers::refs::{RefName, is_internal};
 
@@ -12,7 +12,7 @@ use super::backup::failed;
 use super::handler::{Input, JsonResult};
 use super::names::refusal;
 use super::prefixes::{own_payers, team_tokens};
-use super::references::resolve_reference;
+use super::references::{resolve_reference, with_kind_in_origin};
 use super::{ApiError, App};
 
 /// Returns the name in `NAME` or `NAME@VERSION`.
@@ -100,12 +100,21 @@ async fn plan(app: &App, request: &PurgeRequest, team: Option<&Team>) -> Result<
                 "there is no version `{what}`: `velo ref log` lists them"
             )));
         }
-        None => PurgeSubject::Content(
-            resolve_reference(app, what).await?.id.parse().map_err(ApiError::invalid)?,
-            None,
-        ),
+        None => PurgeSubject::Content(content(app, what).await?, None),
     };
     purges.plan(what, subject, team, *dry_run).await.map_err(refusal)
+}
+
+/// Resolves an id. Its kind must be certain, because the purge of a table as a blob would leave the files.
+async fn content(app: &App, what: &str) -> Result<ObjectId, ApiError> {
+    let id = resolve_reference(app, what).await?.id.parse().map_err(ApiError::invalid)?;
+    let Ok(typed) = what.parse() else { return Ok(id) };
+    with_kind_in_origin(app, &typed, id).await.map_err(|cause| {
+        failed(Failure::unavailable(format!(
+            "no node has `{what}`, and the origin cannot tell whether it is a directory: write `tree:` or `blob:` before it \
+             ({cause})"
+        )))
+    })
 }
 
 /// Resolves `NAME@VERSION` even if it was purged, so that an unconfirmed purge can be repeated.

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use velo_api::*;
 use velo_core::resolve::ResolveError;
-use velo_object::{IdPrefix, ObjectId, ObjectKind};
+use velo_object::{Failure, IdPrefix, ObjectId, ObjectKind};
 use velo_peers::refs::RefName;
 
 use super::handler::{Input, JsonResult};
@@ -26,10 +26,12 @@ async fn resolve_version(app: &App, text: &str, version: u64) -> Result<Resolved
     }
     let id = versions.iter().find(|value| value.version == version).and_then(|value| value.id).ok_or_else(
         || {
-            let cause = if (1..=newest).contains(&version) {
-                "was a removal, or no reachable node has it"
-            } else {
+            let cause = if !(1..=newest).contains(&version) {
                 "does not exist"
+            } else if app.services.transfers.origin.is_some() {
+                "was a removal, or no reachable node has it and the backup lacks it or cannot be read"
+            } else {
+                "was a removal, or no reachable node has it"
             };
             ApiError::not_found(format!(
                 "version {version} of `{name}` {cause}: `velo ref log {name}` lists the versions"
@@ -71,10 +73,29 @@ pub(super) fn remember_version(app: &App, name: &str, id: ObjectId) {
     right.into_iter().for_each(|right| app.entitlements.remember(&app.caller, id, right));
 }
 
+/// Asks the origin for the kind of an id that was typed in full without one, if no node has its content.
+pub(super) async fn with_kind_in_origin(
+    app: &App,
+    typed: &IdPrefix,
+    id: ObjectId,
+) -> Result<ObjectId, Failure> {
+    let transfers = &app.services.transfers;
+    let is_guessed = typed.kind.is_none() && typed.full_id().is_some() && id.kind == ObjectKind::Blob;
+    let Some(origin) = transfers.origin.as_ref().filter(|_| is_guessed) else { return Ok(id) };
+    let holders = app.services.retention.locator.holders(&[(id, 1)].into()).await;
+    if holders.values().any(|holders| !holders.nodes.is_empty()) {
+        return Ok(id);
+    }
+    transfers.folder.confirm().await?;
+    Ok(if origin.is_table(id.blob).await? { ObjectId { kind: ObjectKind::Tree, ..id } } else { id })
+}
+
 /// Resolves an id prefix. For a token, only the versions of its own names count.
 async fn resolve_prefix(app: &App, prefix: &IdPrefix) -> Result<ObjectId, ApiError> {
     if app.caller.may_all(Right::Administer) {
-        return Ok(app.services.resolver.resolve_prefix(prefix).await?);
+        let id = app.services.resolver.resolve_prefix(prefix).await?;
+        // A node may get the content later, so an origin that is away does not end the request.
+        return Ok(with_kind_in_origin(app, prefix, id).await.unwrap_or(id));
     }
     let versions = app.entitlements.versions(&app.caller, app.right).into_iter().map(|(id, _)| id);
     let matches =

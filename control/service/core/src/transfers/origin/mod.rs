@@ -31,6 +31,7 @@ use velo_runtime::bounded::BoundedCache;
 use velo_runtime::{boxed, host};
 
 pub use self::folder::Folder;
+pub use self::presence::may_be_table;
 pub use self::split::SplitPack;
 use self::upload::Uploads;
 use crate::velod::{Velod, VelodError};

@@ -1,11 +1,12 @@
 //! Finds out what the origin has. A failure proves neither that it has a blob, nor that it lacks one.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob, Tree};
-use velo_origin_client::{RemoteError, STALL_TIMEOUT, VersionCheck};
+use velo_origin_client::{Ranges, Remote, RemoteError, STALL_TIMEOUT, VersionCheck};
 use velo_peers::versions::{Chain, Link, cheapest};
 
 use super::{MAX_READS, MAX_TABLE_BYTES, Origin};
@@ -19,6 +20,19 @@ pub(crate) struct Presence {
     pub(crate) absent: HashSet<BlobId>,
     /// Whether the origin has stopped responding.
     is_down: bool,
+}
+
+/// Returns whether an object begins like the table of a tree, and has a possible size. Only its first bytes are read.
+///
+/// # Errors
+/// The object cannot be read.
+pub async fn may_be_table(remote: Remote, size_bytes: u64) -> Result<bool, RemoteError> {
+    const MAGIC: &[u8] = b"VTR";
+    if !(MAGIC.len() as u64..=MAX_TABLE_BYTES).contains(&size_bytes) {
+        return Ok(false);
+    }
+    let ranges = Ranges::new(remote, VersionCheck::Hash, Arc::default());
+    Ok(ranges.read(0..MAGIC.len() as u64).try_collect::<Vec<_>>().await?.concat() == MAGIC)
 }
 
 impl Origin {
@@ -117,6 +131,24 @@ impl Origin {
             tracing::warn!("the origin confirms an object that cannot exist, so it does not count as a copy");
         }
         confirms
+    }
+
+    /// Returns whether a blob is the table of a tree. It is false for one that the origin lacks.
+    ///
+    /// # Errors
+    /// The origin cannot be read.
+    #[velo_runtime::boxed]
+    pub async fn is_table(&self, blob: BlobId) -> Result<bool, RemoteError> {
+        let (remote, size_bytes) = match self.find(&blob, false).await {
+            Err(RemoteError::NotFound(_)) => return Ok(false),
+            found => found?,
+        };
+        let size_bytes = size_bytes.unwrap_or(MAX_TABLE_BYTES);
+        if !may_be_table(remote.clone(), size_bytes).await? {
+            return Ok(false);
+        }
+        let table = remote.read_small(&VersionCheck::Hash, size_bytes, &0.into()).await?;
+        Ok(velo_runtime::spawn_blocking(move || Tree::parse(table).is_ok()).await.unwrap_or(false))
     }
 
     /// Reads the table of a tree without storing it. The caller must check its hash.
