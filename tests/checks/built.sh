@@ -96,6 +96,8 @@ checker() {
     3406785699 # A team puts purged content again, and a rule releases it.
     3835072290 # A rule changes while the origin is unmounted, and the cluster is lost soon after.
     2300992905 # A node returns from an archive after its clock was ahead, and meets a restarted one.
+    2300993674 # A lost short-lived node had the only table of a name, and the backup is pruned.
+    2300994164 # The response of a node that has made a copy for a write is lost.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

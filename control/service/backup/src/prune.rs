@@ -1,14 +1,12 @@
 //! Deletes the objects that only released or purged versions need.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 
-use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use velo_api::OriginRemoval;
-use velo_core::transfers::origin::{MAX_TABLE_BYTES, Space, SplitPack};
+use velo_core::transfers::origin::{Space, SplitPack, may_be_table};
 use velo_object::{BlobId, Failure, FailureCode, ObjectId, ObjectKind};
-use velo_origin_client::{Ranges, RemoteError, VersionCheck, with_retries};
+use velo_origin_client::{RemoteError, with_retries};
 use velo_peers::refs::{RefName, is_internal};
 use velo_peers::retention::MAX_LISTED_FILES;
 
@@ -19,8 +17,8 @@ use crate::{objects, packs, save, versions};
 
 /// Maximum number of objects under one lock, so that their deletion ends well within its lease.
 const OBJECTS_PER_LOCK: usize = 10_000;
-/// The first bytes of the table of a tree.
-const TABLE_MAGIC: &[u8] = b"VTR";
+/// Maximum number of absent nodes that a refusal names.
+const MAX_NAMED_NODES: usize = 10;
 
 pub(crate) async fn released(
     context: &Context,
@@ -172,10 +170,7 @@ async fn needs_of(
         && history.may_lack_versions(name)
         && !context.core.retention.locator.all_lack_table(table).await
     {
-        return Err(Failure::unavailable(format!(
-            "nothing is deleted, because no reachable node knows the files of `{name}`: start the node that has it, or revoke \
-             that node if it is lost"
-        )));
+        return Err(unknown_files(context, name));
     }
     let mut needs = Vec::new();
     for id in
@@ -184,6 +179,25 @@ async fn needs_of(
         needs.extend(parts_of(context, id.blob).await?.into_iter().flatten().chain([id.blob]));
     }
     Ok(needs)
+}
+
+fn unknown_files(context: &Context, name: &RefName) -> Failure {
+    let absent = context.core.retention.locator.absent_members();
+    let listed = absent.iter().take(MAX_NAMED_NODES).map(|node| context.core.cluster.describe(node));
+    let listed = Vec::from_iter(listed).join(", ");
+    let remedy = match absent.len() {
+        0 => {
+            "repair the failed disks that `velo status` shows, or upgrade the nodes of 0.17.0, and try again"
+                .to_owned()
+        }
+        1 => format!("start node {listed}, or run `velo cluster revoke NODE` if it is lost"),
+        count => format!(
+            "{count} nodes are away, among them {listed}. Start them, or run `velo cluster revoke NODE` for the lost ones"
+        ),
+    };
+    Failure::unavailable(format!(
+        "nothing is deleted, because no reachable node knows the files of `{name}`: {remedy}"
+    ))
 }
 
 struct Removal<'a> {
@@ -332,20 +346,10 @@ impl<'a> Removal<'a> {
             Some((BlobId::from_hex(object.key.rsplit('/').next()?).ok()?, object.size_bytes))
         }));
         let is_affected = stored.iter().any(|(blob, _)| self.candidates.contains(blob));
-        stored.retain(|(blob, size_bytes)| {
-            is_affected
-                && !self.candidates.contains(blob)
-                && (TABLE_MAGIC.len() as u64..=MAX_TABLE_BYTES).contains(size_bytes)
-        });
+        stored.retain(|(blob, _)| is_affected && !self.candidates.contains(blob));
         let this = &Mutex::new(self);
-        let spare = |(blob, _): (BlobId, u64)| async move {
-            let ranges = Ranges::new(
-                context.origin.storage.remote(&Space::Permanent.key(&blob)),
-                VersionCheck::Hash,
-                Arc::default(),
-            );
-            if ranges.read(0..TABLE_MAGIC.len() as u64).try_collect::<Vec<_>>().await?.concat() == TABLE_MAGIC
-            {
+        let spare = |(blob, size_bytes): (BlobId, u64)| async move {
+            if may_be_table(context.origin.storage.remote(&Space::Permanent.key(&blob)), size_bytes).await? {
                 let parts = objects::stored_tree(context, Space::Permanent, blob).await?;
                 this.lock()
                     .spare(&ObjectId { kind: ObjectKind::Tree, blob }, parts.iter().map(|part| part.blob));

@@ -83,6 +83,25 @@ async fn repeat<W: World>(run: &mut Run<'_, W>, node: NodeIndex, names: &[Name])
     Ok(())
 }
 
+/// Prunes the backup. The list of peers omits lost short-lived nodes, so an operator revokes those that a refusal names.
+async fn prune_backup<W: World>(run: &mut Run<'_, W>, node: NodeIndex) -> Result<()> {
+    let Err(refusal) = backup::prune(run.api(node)).await else { return Ok(()) };
+    let text = format!("{refusal:#}");
+    let fleet = &run.model.fleet;
+    let lost = (0..fleet.joined).filter(|node| !fleet.members.contains_key(node));
+    let named = Vec::from_iter(
+        lost.map(|node| format!("n{node}")).filter(|name| text.contains(&format!(" {name} ("))),
+    );
+    if named.is_empty() {
+        return Err(refusal);
+    }
+    for name in named {
+        run.log(format!("  the lost node {name} is revoked"));
+        run.api(run.model.fleet.authority).post("cluster/revoke", json!({ "node": name })).await?;
+    }
+    backup::prune(run.api(node)).await
+}
+
 /// Deletes all cache and all released versions, and measures what is left.
 async fn clean_up<W: World>(run: &mut Run<'_, W>, node: NodeIndex) -> Result<Amounts> {
     for node in run.model.fleet.up() {
@@ -94,7 +113,7 @@ async fn clean_up<W: World>(run: &mut Run<'_, W>, node: NodeIndex) -> Result<Amo
         )
         .await?;
     }
-    backup::prune(run.api(node)).await?;
+    prune_backup(run, node).await?;
     sleep(Duration::from_secs(5)).await;
     run.observe().await?;
     let names: Vec<RefView> = run.api(node).get("refs").await?;

@@ -356,7 +356,7 @@ impl Cluster {
         self.is_leaving.load(Ordering::SeqCst)
     }
 
-    fn members_where(&self, condition: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
+    pub(crate) fn members_where(&self, condition: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
         let roster = self.roster();
         let others = roster.iter().filter(|entry| entry.member.node() != self.node && condition(entry));
         others.map(|entry| entry.member.node()).collect()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use velo_object::compat::Release;
 use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, SizedBlob, Tree};
 use velo_order::Order as _;
+use velo_peers::membership::MemberRecord;
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
 use velo_peers::replication::CopyCount;
 use velo_peers::retention::{MAX_LISTED_FILES, RetentionRequest, RetentionResponse};
@@ -54,6 +55,11 @@ impl Parts {
 
 pub(super) fn as_blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
+}
+
+/// Returns whether a member that is not active has no content that the cluster relies on.
+fn has_handed_over(record: &MemberRecord) -> bool {
+    record.has_finished_leaving() || record.is_ephemeral() && record.left
 }
 
 /// Returns the table and the files of a tree, with their sizes.
@@ -214,9 +220,8 @@ impl Locator {
     #[boxed]
     pub async fn all_lack_table(&self, table: BlobId) -> bool {
         let members = self.cluster.reachable_unless(|record, is_active| {
-            let has_handed_over = record.has_finished_leaving() || record.is_ephemeral() && record.left;
             // Release 0.17.0 gives the same response after a failed read.
-            if is_active { !record.runs_at_least(Release::SHARED_RULES) } else { !has_handed_over }
+            if is_active { !record.runs_at_least(Release::SHARED_RULES) } else { !has_handed_over(record) }
         });
         let Some(members) = members else { return false };
         if !matches!(self.surely_lacks(table).await, Ok(true)) {
@@ -227,6 +232,12 @@ impl Locator {
         replies
             .iter()
             .all(|(_, reply)| reply.as_ref().is_err_and(|error| error.code() == FailureCode::NotFound))
+    }
+
+    /// Returns the members that are away, and may return with content. `velo peers` omits the short-lived ones among them.
+    pub fn absent_members(&self) -> Vec<NodeId> {
+        self.cluster
+            .members_where(|entry| !self.cluster.is_active(entry) && !has_handed_over(&entry.member.record))
     }
 
     /// Returns the packs and files of a tree without storing its table, if a reachable member has that.
