@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use velo_tests::disk::{self, Disk};
+use velo_tests::skip;
+
 use super::*;
 
 /// Restores everything, and releases the versions of the lost cluster.
@@ -74,18 +77,21 @@ fn copied_versions(node: &Node, name: &str) -> BTreeSet<u64> {
     items.filter_map(|item| item["version"].as_u64()).collect()
 }
 
-#[test]
-fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
-    let site = Site::new();
+/// Saves the versions of `long` from a cluster that is then lost. Its rule keeps all but the first.
+fn save_long_name(site: &Site, versions: u64) {
     let lost = site.cluster(1);
     lost.nodes[0].ok(&["backup", "add", "long", "--ack"]);
-    lost.nodes[0].ok(&["ref", "keep", "long", "--versions", "12"]);
-    for version in 1..=13 {
+    lost.nodes[0].ok(&["ref", "keep", "long", "--versions", &(versions - 1).to_string()]);
+    for version in 1..=versions {
         random_file(&site.image(version), version, 1000);
         lost.nodes[0].ok(&["put", text(&site.image(version)), "--name", "long"]);
     }
-    drop(lost);
+}
 
+#[test]
+fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
+    let site = Site::new();
+    save_long_name(&site, 13);
     let mut new = site.cluster(2);
     new.nodes[0].ok(&["backup", "restore"]);
     let fifth = velo_object::BlobId::of(&fs::read(site.image(5)).expect("a file")).to_hex();
@@ -99,6 +105,62 @@ fn a_policy_copies_the_kept_versions_that_only_the_backup_lists() {
     new.nodes[0].stop();
     fs::remove_dir_all(site.path("origin")).expect("a directory");
     assert_gets(&new.nodes[1], "long@2", &site.image(2));
+}
+
+#[test]
+fn versions_that_the_origin_has_lost_do_not_block_the_copies_of_older_ones() {
+    let site = Site::new();
+    save_long_name(&site, 24);
+    let new = site.cluster(2);
+    new.nodes[0].ok(&["backup", "restore"]);
+    for version in 4..=14 {
+        fs::remove_file(site.object_of(&site.image(version)).expect("an object")).expect("a file");
+    }
+    new.nodes[0].ok(&["replicate", "long", "--follow", "--copies", "2"]);
+    let intact = BTreeSet::from_iter((2..=3).chain(15..=24));
+    for node in &new.nodes {
+        wait_until("the node has all intact versions", || copied_versions(node, "long") == intact);
+    }
+}
+
+#[test]
+fn the_origin_tells_the_kind_of_an_id_that_no_node_has() {
+    let site = Site::new();
+    let lost = site.cluster(1);
+    let id = lost.nodes[0].json(&["put", text(&site.model(1)), "--origin"])["id"].clone();
+    let digits = &id.as_str().expect("an id")["tree:".len()..];
+    drop(lost);
+
+    let new = site.cluster(1);
+    let node = &new.nodes[0];
+    node.ok(&["put", text(&site.model(2)), "--origin"]);
+    fs::rename(site.path("origin"), site.path("away")).expect("a directory");
+    fs::create_dir(site.path("origin")).expect("a mount point");
+    let refused = node.run(&["purge", digits, "--yes"]);
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("`tree:`"));
+    fs::rename(site.path("away"), site.path("origin")).expect("a directory");
+
+    assert_eq!(node.json(&["purge", digits, "--dry-run"])["ids"][0], id);
+    assert_gets(node, digits, &site.model(1));
+}
+
+#[test]
+fn a_folder_that_is_mounted_read_only_can_be_restored() {
+    let site = Site::new();
+    let Ok(disk) = Disk::ext4(&site.path("origin"), 64 << 20) else {
+        return skip("a file system needs root and loop devices");
+    };
+    let lost = site.cluster(1);
+    lost.nodes[0].ok(&["backup", "add", "model", "--ack"]);
+    site.put(&lost.nodes[0], "model", 1);
+    drop(lost);
+    disk::run(Command::new("mount").args(["-o", "remount,ro"]).arg(disk.dir())).expect("no open file");
+
+    let new = site.cluster(1);
+    let restored = new.nodes[0].run(&["backup", "restore"]);
+    let messages = String::from_utf8_lossy(&restored.stderr);
+    assert!(restored.status.success() && messages.contains("may not write"), "{messages}");
+    assert_gets(&new.nodes[0], "model", &site.model(1));
 }
 
 /// Restores a name with this many kept versions into a node of 10 MiB, whose policy follows it.
