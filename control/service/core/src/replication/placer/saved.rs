@@ -21,16 +21,16 @@ use crate::replication::service::now;
 const ANSWER_TIME: Duration = Duration::from_secs(3600);
 /// The pause after a question that the backup has not answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(50);
+/// Versions without a source take turns. On average, one of a name gives its place to another in this time.
+const TURN_TIME: Duration = Duration::from_secs(2);
 
 /// The versions that the backup has listed for a name.
 struct Listed {
     versions: Vec<Value>,
     /// The time of the next question.
     due: Instant,
-    /// The number of answers so far.
-    round: u64,
-    /// The last round in which a review has found no source for some content.
-    missed: HashMap<ObjectId, u64>,
+    /// The time at which some content has last moved to the end, because a review found no source for it.
+    missed: HashMap<ObjectId, Instant>,
 }
 
 /// The placer's view of the backup.
@@ -60,12 +60,16 @@ impl SavedVersions {
         kept
     }
 
-    /// Records that a version has no source. Returns whether that can change [`Self::next`], which it does once in a round.
+    /// Moves a version without a source to the end of [`Self::next`]. Returns false if that is not due yet.
     pub(super) fn note_missing(&self, name: &RefName, id: ObjectId) -> bool {
-        self.listed.lock().get_mut(name).is_some_and(|listed| {
-            listed.versions.iter().any(|value| value.id == Some(id))
-                && listed.missed.insert(id, listed.round) != Some(listed.round)
-        })
+        let mut all = self.listed.lock();
+        let has_id = |listed: &&mut Listed| listed.versions.iter().any(|value| value.id == Some(id));
+        let Some(Listed { missed, .. }) = all.get_mut(name).filter(has_id) else { return false };
+        let is_due = missed.get(&id).is_none_or(|time| *time + TURN_TIME * missed.len() as u32 <= now());
+        if is_due {
+            missed.insert(id, now());
+        }
+        is_due
     }
 
     /// Returns the one of them that has this content.
@@ -103,7 +107,7 @@ impl SavedVersions {
         }
         let now = now();
         let mut all = self.listed.lock();
-        let unasked = || Listed { versions: Vec::new(), due: now, round: 0, missed: HashMap::new() };
+        let unasked = || Listed { versions: Vec::new(), due: now, missed: HashMap::new() };
         let listed = all.entry(name.clone()).or_insert_with(unasked);
         if listed.due <= now {
             listed.due = now + ANSWER_TIME;
@@ -123,10 +127,7 @@ impl SavedVersions {
             let versions = self.versions.saved(&name).await.filter(|versions| !versions.is_empty());
             if let Some(listed) = self.listed.lock().get_mut(&name) {
                 match versions {
-                    Some(versions) => {
-                        listed.versions = versions;
-                        listed.round += 1;
-                    }
+                    Some(versions) => listed.versions = versions,
                     None => listed.due = now() + RETRY_PAUSE,
                 }
             }
