@@ -135,6 +135,17 @@ fn byte_range(text: &str) -> Result<Range<u64>, &'static str> {
     range.ok_or("a range is two offsets, such as 0-4096")
 }
 
+/// Fails if a full id without a kind has turned out to be a directory. It counts as a blob while no source responds.
+fn confirm_kind(node: &Node, typed: &str, done: &get::Summary, dest: &Path) -> anyhow::Result<()> {
+    if done.id.strip_prefix("blob:").is_some_and(|digits| digits.eq_ignore_ascii_case(typed))
+        && let Ok(id) = node.resolve(typed)
+        && id.kind == ObjectKind::Tree
+    {
+        anyhow::bail!("{} has only the file table of a directory: remove it, and get `{id}`", dest.display());
+    }
+    Ok(())
+}
+
 /// Resolves content of which only some files are needed. They may be readable although other uploads of the name are lost.
 fn resolve_part(
     node: &Node,
@@ -220,6 +231,7 @@ impl Get {
                 progress,
             );
         }
+        let typed = self.what.clone();
         let mut resolved_id = None;
         let mut skipped_files = Vec::new();
         let mut keep = self.keep(node);
@@ -301,6 +313,7 @@ impl Get {
         get.downloads = downloads;
         get.import_root = import_root;
         let mut done = get.run_with(&self.what, &dest, &request)?;
+        confirm_kind(node, &typed, &done, &dest)?;
         done.seconds = started.elapsed().as_secs_f64();
         if imported.is_some() {
             done.transfer_seconds += import_seconds;
@@ -355,6 +368,7 @@ impl Get {
             true => get.run(id, &dest, &mut progress)?,
             false => get.ranges(id, &self.ranges, &dest)?,
         };
+        confirm_kind(node, &self.what, &done, &dest)?;
         done.seconds = started.elapsed().as_secs_f64();
         done.transfer_seconds = done.seconds;
         warn_of_old_weights(node, &dest, &done);

@@ -1,5 +1,7 @@
 //! Resolves what a caller has typed: a name, a version of one, an id, or the beginning of an id.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::http::StatusCode;
 use velo_api::*;
@@ -10,6 +12,9 @@ use velo_peers::refs::RefName;
 use super::handler::{Input, JsonResult};
 use super::names::{no_such_name, parse_name};
 use super::{ApiError, App};
+
+/// Time for which the resolution of an id waits for the origin.
+const KIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Resolves `NAME@VERSION`.
 async fn resolve_version(app: &App, text: &str, version: u64) -> Result<Resolved, ApiError> {
@@ -95,7 +100,8 @@ async fn resolve_prefix(app: &App, prefix: &IdPrefix) -> Result<ObjectId, ApiErr
     if app.caller.may_all(Right::Administer) {
         let id = app.services.resolver.resolve_prefix(prefix).await?;
         // A node may get the content later, so an origin that is away does not end the request.
-        return Ok(with_kind_in_origin(app, prefix, id).await.unwrap_or(id));
+        let asked = tokio::time::timeout(KIND_TIMEOUT, with_kind_in_origin(app, prefix, id)).await;
+        return Ok(asked.ok().and_then(Result::ok).unwrap_or(id));
     }
     let versions = app.entitlements.versions(&app.caller, app.right).into_iter().map(|(id, _)| id);
     let matches =
