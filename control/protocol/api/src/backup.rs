@@ -40,6 +40,9 @@ pub struct BackupView {
     pub policies: Vec<BackupPolicyView>,
     /// The names that have a policy or a saved version.
     pub names: Vec<BackupName>,
+    /// Why the origin may lack the current rules, policies or quotas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings_error: Option<String>,
 }
 
 /// The state of the backup of a name.

@@ -100,20 +100,21 @@ impl Context {
         Settings::of(&self.core).lost(&self.saved_settings.lock())
     }
 
-    /// Writes the settings unless the origin has them. A bucket that lets nothing be overwritten still takes the versions.
-    pub(crate) async fn save_settings(&self) {
-        let save = async {
-            self.core.transfers.folder.confirm().await?;
-            let saved = self.read_settings().await?;
-            let merged = || Settings::of(&self.core).merged(&saved.clone().unwrap_or_default());
-            if saved != Some(merged()) {
-                let _writing = self.settings_lock.lock().await;
-                self.manifest.write(&settings_key(&self.cluster)?, &merged()).await?;
-            }
-            Ok::<_, Failure>(())
-        };
-        if let Err(error) = save.await {
-            tracing::warn!(%error, "cannot back up the rules and policies");
+    /// Writes the settings unless the origin has them.
+    pub(crate) async fn save_settings(&self) -> Result<(), Failure> {
+        self.core.transfers.folder.confirm().await?;
+        let saved = self.read_settings().await?;
+        let merged = || Settings::of(&self.core).merged(&saved.clone().unwrap_or_default());
+        if saved != Some(merged()) {
+            let _writing = self.settings_lock.lock().await;
+            self.manifest.write(&settings_key(&self.cluster)?, &merged()).await?;
         }
+        Ok(())
+    }
+
+    /// Like [`Self::save_settings`], but only logs a failure. A bucket that lets nothing be overwritten still takes versions.
+    pub(crate) async fn try_to_save_settings(&self) -> bool {
+        let saved = self.save_settings().await;
+        saved.inspect_err(|error| tracing::warn!(%error, "cannot back up the rules and policies")).is_ok()
     }
 }

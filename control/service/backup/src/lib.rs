@@ -90,7 +90,7 @@ impl Backups {
         }
         self.0.core.backup.policies.set(names, policy).await?;
         if let Ok(context) = self.0.context() {
-            let _ = tokio::time::timeout(LOOKUP_TIMEOUT, context.save_settings()).await;
+            let _ = tokio::time::timeout(LOOKUP_TIMEOUT, context.try_to_save_settings()).await;
         }
         Ok(())
     }

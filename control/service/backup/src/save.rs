@@ -76,7 +76,7 @@ pub(crate) async fn name(context: &Context, name: &RefName, progress: &Progress)
         }
     }
     if !wanted.is_empty() {
-        context.save_settings().await;
+        context.try_to_save_settings().await;
     }
     if note_lost_versions(context, name, &entries, progress).await? {
         entries = context.own_entries(name).await?;

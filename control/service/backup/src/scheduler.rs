@@ -22,6 +22,8 @@ const PAUSE_FACTOR: u32 = 50;
 const CONCURRENT_PASSES: usize = 8;
 /// Time for which the result for another node's name is kept.
 const RESULT_LIFETIME: Duration = Duration::from_secs(60);
+/// The pause after a failure to save changed settings.
+const SETTINGS_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Returns the names with a policy, including removed ones, each with its last value.
 pub(crate) fn covered_names(core: &Core) -> BTreeMap<RefName, Value> {
@@ -66,15 +68,17 @@ fn scan(tasks: &Tasks) -> VecDeque<RefName> {
     due.into()
 }
 
-/// Saves changed settings on each node that has names to back up. Each pass repeats a failure.
+/// Saves changed settings on each node that has names to back up.
 async fn save_settings_loop(tasks: &Tasks) {
     let Ok(context) = tasks.context() else { return };
     let mut saved = settings::change_count(&context.core);
     loop {
         velo_runtime::tick(SCAN_INTERVAL).await;
         let changes = settings::change_count(&context.core);
-        if std::mem::replace(&mut saved, changes) != changes && !tasks.names.lock().is_empty() {
-            context.save_settings().await;
+        if saved == changes || tasks.names.lock().is_empty() || context.try_to_save_settings().await {
+            saved = changes;
+        } else {
+            velo_runtime::tick(SETTINGS_RETRY_PAUSE).await;
         }
     }
 }

@@ -28,8 +28,12 @@ pub(crate) async fn view(
     let cluster = cluster.unwrap_or(&context.cluster);
     let is_own = cluster == context.cluster;
     // After an outage, the names can be saved while a changed rule still waits for the next pass.
+    let mut settings_error = None;
     if is_own && context.core.backup.policies.lock().iter().next().is_some() {
-        let _ = tokio::time::timeout(crate::LOOKUP_TIMEOUT, context.save_settings()).await;
+        settings_error = match tokio::time::timeout(crate::LOOKUP_TIMEOUT, context.save_settings()).await {
+            Ok(saved) => saved.err().map(|failure| failure.message),
+            Err(_) => Some("the origin has not responded in time".to_owned()),
+        };
     }
     let entries = context.manifest.entries(cluster, only).await?;
     let mut groups: BTreeMap<RefName, &[Entry]> = BTreeMap::new();
@@ -67,6 +71,7 @@ pub(crate) async fn view(
             .map(|(names, policy)| BackupPolicyView { name: names.into(), ack: policy.ack })
             .collect(),
         names: names.into_iter().map(|(view, _)| view).collect(),
+        settings_error,
     })
 }
 

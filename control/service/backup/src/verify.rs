@@ -52,7 +52,7 @@ pub(crate) async fn name(
         verification.result.damaged.extend(damage.map(|reason| format!("{}: {reason}", entry.label())));
     }
     if !dry_run {
-        context.save_settings().await;
+        context.try_to_save_settings().await;
     }
     Ok(verification.result)
 }

@@ -145,6 +145,54 @@ fn the_origin_tells_the_kind_of_an_id_that_no_node_has() {
 }
 
 #[test]
+fn a_get_fails_if_an_id_without_a_kind_turns_out_to_be_a_directory() {
+    let site = Site::new();
+    let lost = site.cluster(1);
+    let id = lost.nodes[0].json(&["put", text(&site.model(1)), "--origin"])["id"].clone();
+    let id = id.as_str().expect("an id");
+    drop(lost);
+
+    let new = site.cluster(1);
+    let node = &new.nodes[0];
+    fs::rename(site.path("origin/velo-1"), site.path("away")).expect("a directory");
+    let got = std::thread::scope(|scope| {
+        let get = scope
+            .spawn(|| node.run(&["get", &id["tree:".len()..], text(&site.path("copy")), "--wait", "2m"]));
+        wait_until("the get waits", || node.json(&["status"])["jobs"][0].is_object());
+        fs::rename(site.path("away"), site.path("origin/velo-1")).expect("a directory");
+        get.join().expect("no panic")
+    });
+    let messages = String::from_utf8_lossy(&got.stderr);
+    assert!(!got.status.success() && messages.contains(id), "{messages}");
+}
+
+fn remount(disk: &Disk, mode: &str) -> std::io::Result<()> {
+    disk::run(Command::new("mount").args(["-o", &format!("remount,{mode}")]).arg(disk.dir()))
+}
+
+#[test]
+fn a_rule_that_cannot_be_saved_shows_and_is_saved_later() {
+    let site = Site::new();
+    let Ok(disk) = Disk::ext4(&site.path("origin"), 64 << 20) else {
+        return skip("a file system needs root and loop devices");
+    };
+    let cluster = site.cluster(1);
+    let node = &cluster.nodes[0];
+    node.ok(&["backup", "add", "model", "--ack"]);
+    site.put(node, "model", 1);
+    assert!(node.json(&["backup", "status"])["settings_error"].is_null());
+    wait_until("the folder is read-only", || remount(&disk, "ro").is_ok());
+    node.ok(&["ref", "keep", "another-name", "--versions", "50"]);
+    wait_until("the first attempt fails", || node.log().contains("cannot back up the rules"));
+    let messages = String::from_utf8(node.run(&["backup", "status"]).stderr).expect("text");
+    assert!(messages.contains("earlier rules") && messages.contains("read-only"), "{messages}");
+
+    remount(&disk, "rw").expect("a mount");
+    let has_rule = |path: &PathBuf| fs::read_to_string(path).is_ok_and(|text| text.contains("another-name"));
+    wait_until("the rule is saved without a command", || site.files().iter().any(has_rule));
+}
+
+#[test]
 fn a_folder_that_is_mounted_read_only_can_be_restored() {
     let site = Site::new();
     let Ok(disk) = Disk::ext4(&site.path("origin"), 64 << 20) else {
@@ -154,7 +202,7 @@ fn a_folder_that_is_mounted_read_only_can_be_restored() {
     lost.nodes[0].ok(&["backup", "add", "model", "--ack"]);
     site.put(&lost.nodes[0], "model", 1);
     drop(lost);
-    disk::run(Command::new("mount").args(["-o", "remount,ro"]).arg(disk.dir())).expect("no open file");
+    wait_until("the folder is read-only", || remount(&disk, "ro").is_ok());
 
     let new = site.cluster(1);
     let restored = new.nodes[0].run(&["backup", "restore"]);

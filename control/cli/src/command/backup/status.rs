@@ -94,6 +94,9 @@ pub(super) fn show(
     from: Option<&str>,
 ) -> anyhow::Result<()> {
     let view = load(control, names, from.map(|digits| find_cluster(control, Some(digits))).transpose()?)?;
+    if let Some(error) = &view.settings_error {
+        node.output.warn(format!("a restore may bring back earlier rules, policies and quotas: {error}"));
+    }
     view.names.iter().filter_map(describe_diverged).for_each(|text| node.output.warn(text));
     node.output.result(&Success::of(&view), || {
         let mut text = format!("Backup of cluster {:.12} in {}\n", view.cluster, view.origin);

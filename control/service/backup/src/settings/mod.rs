@@ -51,10 +51,12 @@ fn describe<K: Ord + Display, V: PartialEq>(
     newer(own, saved).into_iter().map(|key| format!("the {what} for `{key}`")).collect()
 }
 
-/// Returns a number that changes with the settings that start no pass of the names.
+/// Returns a number that changes with each setting that is saved.
 pub(crate) fn change_count(core: &Core) -> u64 {
     let limits = core.access.prefixes.limits.lock().change_count();
-    limits + core.rollouts.policies.change_count()
+    let rules = core.retention.history.rules.lock().change_count();
+    let policies = core.backup.policies.lock().change_count();
+    limits + rules + policies + core.rollouts.policies.change_count()
 }
 
 impl Settings {
