@@ -231,7 +231,7 @@ impl Collector {
             let table = self.bases.content.load_table(root).await?;
             needed.extend(parts(&table));
             let packs: Vec<BlobId> = table.tree().packs().map(|pack| pack.blob).collect();
-            if packs.iter().all(|pack| self.pins.contains(pack)) && self.pins.are_complete(&packs).await? {
+            if packs.iter().all(|pack| self.pins.contains(pack)) && self.can_serve_from(&packs).await? {
                 packed.extend(table.tree().packed().map(|packed| packed.entry.blob));
             }
             containers.extend(packs);
@@ -265,6 +265,21 @@ impl Collector {
         // A root or a pack can also occur as a small object.
         needed.extend(containers);
         Ok(needed)
+    }
+
+    /// Returns whether the store finds the objects in these packs. A pack from a leaving node arrives as a plain blob, so
+    /// this indexes it.
+    async fn can_serve_from(&self, packs: &[BlobId]) -> Result<bool, UploadError> {
+        if !self.pins.are_complete(packs).await? {
+            return Ok(false);
+        }
+        for &pack in packs {
+            if let Err(error) = self.bases.velod.index_pack(pack).await {
+                tracing::debug!(%error, %pack, "cannot index a pack, so its objects keep their own files");
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Gives a small object a file of its own.
