@@ -108,6 +108,17 @@ impl Disks {
         self.origin = self.origin_sizes.keys().copied().collect();
     }
 
+    /// Returns the images on the known chains to an image.
+    pub fn bases_of(&self, image: BlobId) -> BTreeSet<BlobId> {
+        let mut bases = BTreeSet::new();
+        let mut next = vec![image];
+        while let Some(target) = next.pop() {
+            let direct = self.recipes.get(&target).into_iter().flatten().map(|&(base, _)| base);
+            next.extend(direct.filter(|&base| bases.insert(base)));
+        }
+        bases
+    }
+
     pub fn forget(&mut self, node: NodeIndex) {
         self.stores.remove(&node);
     }

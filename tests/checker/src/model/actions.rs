@@ -285,6 +285,7 @@ impl Model {
             certain.clone_from(&self.uploaded);
         }
         self.remove_name(name, outcome);
+        self.restored_bases.retain(|(other, _)| *other != name || outcome == Outcome::Unknown);
         for item in possible {
             if self.is_spared(item, waits_for_absent, now_ms) {
                 self.claims.retain(|claim| {

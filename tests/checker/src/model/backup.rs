@@ -116,6 +116,9 @@ impl Model {
             self.names.current.write(name, Some(item), Outcome::Ordered);
             self.written.insert(item);
             self.erased.remove(&item);
+            let bases = self.disks.bases_of(self.catalog[item].id.blob);
+            let bases = self.catalog.items().filter(|&base| bases.contains(&self.catalog[base].id.blob));
+            self.restored_bases.extend(bases.map(|base| (name, base)));
         }
     }
 }

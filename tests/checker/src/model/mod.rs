@@ -88,6 +88,8 @@ pub struct Model {
     /// The content that may be cached without a write, because the origin has it from a lost cluster: the
     /// bases of puts, and the versions that were read after a restore.
     pub fetched: BTreeSet<Item>,
+    /// The images on which the restored versions of a name build. They need not be versions, and end with a purge of the name.
+    pub restored_bases: BTreeSet<(Name, Item)>,
     /// The objects and parts that were acknowledged.
     pub uploaded: BTreeSet<Item>,
     /// The content that a purge may erase.
@@ -295,7 +297,9 @@ impl Model {
         let marks = |items: &BTreeSet<Item>| {
             BTreeSet::from_iter(items.iter().flat_map(|&item| &self.catalog[item].marks).copied())
         };
-        let others = &self.written | &(&self.fetched - &self.erased);
+        let mut read = self.fetched.clone();
+        read.extend(self.restored_bases.iter().map(|(_, base)| base));
+        let others = &self.written | &(&read - &self.erased);
         &marks(&self.erased) - &marks(&(&others | &self.fleet.members[&node].restored))
     }
 
