@@ -290,11 +290,12 @@ impl Collector {
         Ok(())
     }
 
-    /// Unpacks the objects whose pins keep a pack that is not needed, and with it the deleted objects in it.
+    /// Unpacks the objects whose own pins keep a pack, and with it the deleted objects in it. The pack that the store reports
+    /// need not be that one: a pin stays with the pack that had the object when it was set.
     async fn leave_old_packs(&self, needed: &HashSet<BlobId>) -> Result<(), UploadError> {
         let pinned = Vec::from_iter(needed.iter().copied().filter(|blob| self.pins.contains(blob)));
         for (&blob, stored) in pinned.iter().zip(self.bases.velod.locate(&pinned).await?) {
-            if stored.is_some_and(|stored| !needed.contains(&stored.file)) {
+            if stored.is_some_and(|stored| stored.file != blob) {
                 self.unpack(blob).await?;
             }
         }
