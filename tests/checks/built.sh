@@ -100,6 +100,8 @@ checker() {
     2300994164 # The response of a node that has made a copy for a write is lost.
     2961466417 # A small upload and its pack move from a leaving node, and the object's own file is released.
     3256534198 # A restored image builds on one that is no version, and is purged.
+    1581233354 # A small upload is pinned in one pack, and the store finds it in another.
+    1581233462 # A lost table delays the collector of uploads until the repeated job runs.
   )
   "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)" || return
   printf '%s\n' "${seeds[@]}" | xargs -n 1 -P "$(nproc)" "$target/debug/velo-checker" simulated --seed

@@ -119,6 +119,15 @@ impl Disks {
         bases
     }
 
+    /// Lists the pinned blobs of a node, each with its size and the bytes that it takes.
+    pub fn describe_pins(&self, node: NodeIndex) -> String {
+        let pinned = self.stores.get(&node).into_iter().flatten().filter(|(_, stat)| stat.pinned);
+        let describe = |(blob, stat): (&BlobId, &BlobStat)| {
+            format!("{:.8} ({}, {})", blob.to_hex(), stat.size_bytes.unwrap_or(0), stat.stored_bytes)
+        };
+        Vec::from_iter(pinned.map(describe)).join(", ")
+    }
+
     pub fn forget(&mut self, node: NodeIndex) {
         self.stores.remove(&node);
     }

@@ -21,6 +21,8 @@ const PREFIX: Name = "job/*";
 const RUNS: [Name; 6] = ["job/run-1", "job/run-2", "job/run-3", "job/run-4", "job/run-5", "job/run-6"];
 /// The time within which a cluster must have freed what it no longer needs.
 const DEADLINE: Duration = Duration::from_secs(120);
+/// The longest pause between two passes of the collector of uploads.
+const COLLECTOR_PAUSE: Duration = Duration::from_secs(60);
 
 /// The amounts that must stay bounded, with their names.
 type Amounts = [(&'static str, u64); 4];
@@ -33,6 +35,10 @@ pub(super) async fn repeat_job<W: World>(run: &mut Run<'_, W>) -> Result<()> {
     perform(run, node, Action::Keep { names: PREFIX, rule: Some(Rule { versions: 2, age_ms: 0 }) }).await?;
     run.api(node).set(&format!("backup/policies/{PREFIX}"), Some(json!({ "ack": true }))).await?;
 
+    // A late pin of earlier uploads would pass for growth.
+    if run.model.objects.was_any_written() {
+        sleep(COLLECTOR_PAUSE).await;
+    }
     let (first, second) = RUNS.split_at(RUNS.len() / 2);
     repeat(run, node, first).await?;
     // An amount that is measured too early only makes the bound looser.
@@ -41,9 +47,11 @@ pub(super) async fn repeat_job<W: World>(run: &mut Run<'_, W>) -> Result<()> {
     let started_at = Instant::now();
     let amounts = loop {
         let amounts = clean_up(run, node).await?;
-        if amounts.iter().zip(bounds).all(|(amount, bound)| amount.1 <= bound.1)
-            || started_at.elapsed() >= DEADLINE
-        {
+        if amounts.iter().zip(bounds).all(|(amount, bound)| amount.1 <= bound.1) {
+            break amounts;
+        }
+        if started_at.elapsed() >= DEADLINE {
+            run.log_pins().await;
             break amounts;
         }
     };

@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use velo_api::{
-    PeerState, PeerView, PrefixView, RefView, ReplicationView, RetentionView, RolloutPolicyView, VoterView,
+    DiskUsage, PeerState, PeerView, PrefixView, RefView, ReplicationView, RetentionView, RolloutPolicyView,
+    StoredItem, VoterView,
 };
 
 use super::{Run, backup, usage};
@@ -161,6 +162,19 @@ impl<W: World> Run<'_, W> {
         Ok(())
     }
 
+    /// Adds the owners of all pins to the trace. They tell which mechanism has kept too much.
+    pub(super) async fn log_pins(&mut self) {
+        for node in self.model.fleet.up() {
+            self.log(format!("  n{node} pins the files {}", self.model.disks.describe_pins(node)));
+            let Ok(usage) = self.api(node).get::<DiskUsage>("du?items=true").await else { continue };
+            for StoredItem { id, name, version, owners, .. } in usage.items {
+                if !owners.is_empty() {
+                    self.log(format!("  n{node} pins {id:.13} ({name:?}, {version:?}) for {owners:?}"));
+                }
+            }
+        }
+    }
+
     async fn wait_for_goals(&mut self) -> Result<()> {
         let started_at = Instant::now();
         let started_ms = self.world.now_ms();
@@ -176,6 +190,9 @@ impl<W: World> Run<'_, W> {
                 .flat_map(|verdict| &verdict.failure)
                 .all(|failure| self.report.has(&failure.title));
             if is_met || started_at.elapsed() >= DEADLINE {
+                if !is_met {
+                    self.log_pins().await;
+                }
                 self.report.record(verdicts);
                 return Ok(());
             }
