@@ -17,7 +17,7 @@ use velo_copy::get::remote::{Download, RemoteGet};
 use velo_copy::get::{self, Explain, Keep, Traffic, hub_cache, import, naming};
 use velo_copy::imported;
 use velo_copy::vm;
-use velo_object::ObjectKind;
+use velo_object::{ObjectId, ObjectKind};
 use velo_socket::Priority;
 
 use crate::patterns::Patterns;
@@ -135,23 +135,21 @@ fn byte_range(text: &str) -> Result<Range<u64>, &'static str> {
     range.ok_or("a range is two offsets, such as 0-4096")
 }
 
-/// Fails if a full id without a kind has turned out to be a directory. It counts as a blob while no source responds.
+/// Returns the directory that a full id without a kind has turned out to be. It counts as a blob while no source responds.
+pub(super) fn corrected_id(node: &Node, typed: &str, fetched: &str) -> Option<ObjectId> {
+    let is_guessed = fetched.strip_prefix("blob:")?.eq_ignore_ascii_case(typed);
+    is_guessed.then(|| node.resolve(typed).ok())?.filter(|id| id.kind == ObjectKind::Tree)
+}
+
 fn confirm_kind(node: &Node, typed: &str, done: &get::Summary, dest: &Path) -> anyhow::Result<()> {
-    if done.id.strip_prefix("blob:").is_some_and(|digits| digits.eq_ignore_ascii_case(typed))
-        && let Ok(id) = node.resolve(typed)
-        && id.kind == ObjectKind::Tree
-    {
+    if let Some(id) = corrected_id(node, typed, &done.id) {
         anyhow::bail!("{} has only the file table of a directory: remove it, and get `{id}`", dest.display());
     }
     Ok(())
 }
 
 /// Resolves content of which only some files are needed. They may be readable although other uploads of the name are lost.
-fn resolve_part(
-    node: &Node,
-    what: &str,
-    filter: &velo_api::PathFilter,
-) -> anyhow::Result<velo_object::ObjectId> {
+fn resolve_part(node: &Node, what: &str, filter: &velo_api::PathFilter) -> anyhow::Result<ObjectId> {
     node.resolve(what).or_else(|error| {
         let request = velo_api::PartOfName { name: what.to_owned(), filter: filter.clone() };
         let part =

@@ -14,6 +14,8 @@ use velo_copy::vm;
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, Owner, Priority};
 
+use super::get::corrected_id;
+
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]
 pub struct Pin {
@@ -34,7 +36,7 @@ pub struct Unpin {
 
 impl Pin {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let id =
+        let mut id =
             if import::is_url(&self.what) { download(node, &self.what)? } else { node.resolve(&self.what)? };
         let mut velod = node.velod()?;
         let _hold = node.soft_hold(vec![id]);
@@ -48,6 +50,10 @@ impl Pin {
                 vm::pin(node, id.blob, Owner::Pin, limits, &mut progress)?;
             } else {
                 get::fetch(node, &[id], false, limits, &mut progress)?;
+                if let Some(tree) = corrected_id(node, &self.what, &id.to_string()) {
+                    id = tree;
+                    get::fetch(node, &[id], false, limits, &mut progress)?;
+                }
                 // Pinning copies in-place files into the store and drops damaged ones, so fetch again
                 // afterwards.
                 let pin = |velod: &mut Client| Ok(velod.pin(id, true)?);

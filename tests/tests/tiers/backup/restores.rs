@@ -1,6 +1,7 @@
 //! The work that follows a restore, or the return from an archive.
 
 use std::collections::BTreeSet;
+use std::process::Output;
 
 use velo_tests::disk::{self, Disk};
 use velo_tests::skip;
@@ -144,26 +145,42 @@ fn the_origin_tells_the_kind_of_an_id_that_no_node_has() {
     assert_gets(node, digits, &site.model(1));
 }
 
-#[test]
-fn a_get_fails_if_an_id_without_a_kind_turns_out_to_be_a_directory() {
-    let site = Site::new();
+/// Runs a command with the digits of a directory that appears in the origin only while the command waits.
+fn run_with_late_directory(site: &Site, node: &Node, command: &[&str]) -> (String, Output) {
     let lost = site.cluster(1);
     let id = lost.nodes[0].json(&["put", text(&site.model(1)), "--origin"])["id"].clone();
     let id = id.as_str().expect("an id");
     drop(lost);
+    fs::rename(site.path("origin/velo-1"), site.path("away")).expect("a directory");
+    let arguments = [&command[..1], &[&id["tree:".len()..]], &command[1..]].concat();
+    std::thread::scope(|scope| {
+        let running = scope.spawn(|| node.run(&arguments));
+        wait_until("the command waits", || node.json(&["status"])["jobs"][0].is_object());
+        fs::rename(site.path("away"), site.path("origin/velo-1")).expect("a directory");
+        (id.to_owned(), running.join().expect("no panic"))
+    })
+}
 
+#[test]
+fn a_get_fails_if_an_id_without_a_kind_turns_out_to_be_a_directory() {
+    let site = Site::new();
+    let new = site.cluster(1);
+    let copy = site.path("copy");
+    let (id, got) = run_with_late_directory(&site, &new.nodes[0], &["get", text(&copy), "--wait", "2m"]);
+    let messages = String::from_utf8_lossy(&got.stderr);
+    assert!(!got.status.success() && messages.contains(&id), "{messages}");
+}
+
+#[test]
+fn a_pin_takes_the_files_if_an_id_without_a_kind_turns_out_to_be_a_directory() {
+    let site = Site::new();
     let new = site.cluster(1);
     let node = &new.nodes[0];
-    fs::rename(site.path("origin/velo-1"), site.path("away")).expect("a directory");
-    let got = std::thread::scope(|scope| {
-        let get = scope
-            .spawn(|| node.run(&["get", &id["tree:".len()..], text(&site.path("copy")), "--wait", "2m"]));
-        wait_until("the get waits", || node.json(&["status"])["jobs"][0].is_object());
-        fs::rename(site.path("away"), site.path("origin/velo-1")).expect("a directory");
-        get.join().expect("no panic")
-    });
-    let messages = String::from_utf8_lossy(&got.stderr);
-    assert!(!got.status.success() && messages.contains(id), "{messages}");
+    let (id, pinned) = run_with_late_directory(&site, node, &["pin", "--json"]);
+    assert_eq!(serde_json::from_slice::<Value>(&pinned.stdout).expect("JSON")["id"], id);
+    fs::remove_dir_all(site.path("origin")).expect("a directory");
+    node.ok(&["prune", "--all"]);
+    assert_gets(node, &id, &site.model(1));
 }
 
 fn remount(disk: &Disk, mode: &str) -> std::io::Result<()> {
