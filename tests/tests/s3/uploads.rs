@@ -185,6 +185,36 @@ fn a_writer_keeps_its_small_objects_when_another_node_publishes() {
 }
 
 #[test]
+fn a_store_that_cannot_unpack_its_objects_frees_deleted_ones() {
+    let mut settings = bucket::settings();
+    settings.extra += "[store]\ncapacity = '12MiB'\n";
+    let mut cluster = Cluster::start_with(2, &settings);
+    let ids = [0, 1].map(|index| cluster.nodes[index].socket().node());
+    let leader = coordinator(&"run:1".parse().expect("a name"), ids);
+    cluster.nodes.sort_by_key(|node| Some(node.socket().node()) == leader);
+    let expected = Expected(cluster.path("expected"));
+    let writer = &cluster.nodes[0];
+    let upload = |index| BlobId::of(&expected.upload(writer, &format!("small-{index}"), 100_000));
+    let small = Vec::from_iter((0..40).map(upload));
+    let is_stored = |blob| writer.socket().stat_one(blob).expect("a response").is_some();
+    let has_own_pins = || match writer.socket().call(&Request::UploadPins { after: None, limit: 100 }, &[]) {
+        Ok((Response::Ids(ids), _)) => small.iter().any(|blob| ids.contains(blob)),
+        other => panic!("{other:?}"),
+    };
+    writer.ok(&["stat", "run:1"]);
+    wait_until("only a pack has the objects", || !has_own_pins());
+    let large = content("large", 6_000_000);
+    put(writer, "other:1/large", &large);
+    expected.upload(&cluster.nodes[1], "next", 1000);
+    cluster.nodes[1].ok(&["stat", "run:1"]);
+    wait_until("the writer unpacks", has_own_pins);
+
+    assert_eq!(bucket::request(writer, "DELETE", "other:1/large", &[]).0, 204);
+    wait_until("the deleted object is freed", || !is_stored(BlobId::of(&large)));
+    expected.assert_on(&cluster.nodes[1]);
+}
+
+#[test]
 fn many_small_uploads_take_linear_time_and_space() {
     const SIZE_BYTES: usize = 20_000;
     if !full() {

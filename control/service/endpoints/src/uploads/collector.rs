@@ -239,7 +239,10 @@ impl Collector {
         // A small object is in the packs of an old version if another node has published the current one.
         for blob in &small - &packed {
             if !self.pins.contains(&blob) && self.bases.velod.has(blob).await? {
-                self.unpack(blob).await?;
+                // A full store needs the sweep first. Until then the pin keeps the object's pack.
+                if let Err(error) = self.unpack(blob).await {
+                    tracing::debug!(%error, %blob, "cannot unpack a small upload yet");
+                }
                 self.pins.lease(vec![blob]).await?;
             }
         }
