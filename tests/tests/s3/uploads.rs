@@ -11,7 +11,7 @@ use velo_socket::{Request, Response};
 use velo_tests::bucket::{self, get, put};
 use velo_tests::content::{assert_same, many_files};
 use velo_tests::services::{add_torch, python_in};
-use velo_tests::{Cluster, Node, full, skip, text, wait_until};
+use velo_tests::{Cluster, Node, full, skip, text, wait_at_most, wait_until};
 
 fn content(seed: &str, size_bytes: usize) -> Vec<u8> {
     let mut bytes = vec![0; size_bytes];
@@ -207,10 +207,12 @@ fn a_store_that_cannot_unpack_its_objects_frees_deleted_ones() {
     put(writer, "other:1/large", &large);
     expected.upload(&cluster.nodes[1], "next", 1000);
     cluster.nodes[1].ok(&["stat", "run:1"]);
-    wait_until("the writer unpacks", has_own_pins);
+    // The collector can pause for a minute between two passes.
+    let passes = Duration::from_mins(5);
+    wait_at_most(passes, "the writer unpacks", has_own_pins);
 
     assert_eq!(bucket::request(writer, "DELETE", "other:1/large", &[]).0, 204);
-    wait_until("the deleted object is freed", || !is_stored(BlobId::of(&large)));
+    wait_at_most(passes, "the deleted object is freed", || !is_stored(BlobId::of(&large)));
     expected.assert_on(&cluster.nodes[1]);
 }
 
