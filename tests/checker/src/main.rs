@@ -38,11 +38,12 @@ const SIMULATED: Scale = Scale {
     steps: 40,
 };
 
-/// A large file has two pieces, so that `velo get` keeps it in place.
+/// A large file has two pieces, so that `velo get` keeps it in place. The size of a tensor's delta varies by about 1 KiB
+/// with its content. It must not straddle the end of a block, or the repeated job seems to grow.
 const PROCESSES: Scale = Scale {
     nodes: &[(3, 3), (4, 2), (5, 1)],
     max_nodes: 12,
-    large_file_bytes: 1100 << 10,
+    large_file_bytes: 1104 << 10,
     imports_trees: true,
     steps: 40,
 };

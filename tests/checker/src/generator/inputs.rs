@@ -59,8 +59,8 @@ impl Generator {
         bytes.into()
     }
 
-    /// Returns the put of new content for a job that is repeated. It always has the same size, and so has its delta: tensors
-    /// at other offsets span another number of blocks.
+    /// Returns the put of new content for a job that is repeated. It always has the same size, and its delta takes the same
+    /// number of blocks, because the same tensor changes.
     pub fn job_output(&mut self, model: &mut Model, name: Name, base: Option<Item>) -> Action {
         let base = base.filter(|_| self.tests_options);
         let earlier = base.map(|base| &model.catalog[base].files[1].1);
