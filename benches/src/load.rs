@@ -58,7 +58,7 @@ pub fn program(python: &Path, node: &Node, within: Option<&End>, arguments: &[&s
     if let Some(end) = within {
         command.args(["netns", "exec", end.name()]).arg(python);
     }
-    command.arg("-B").arg(format!("{CLIENT}/tests/measure.py")).args(arguments);
+    command.arg(format!("{CLIENT}/tests/measure.py")).args(arguments);
     command.env("PYTHONPATH", CLIENT).env("VELO_EXECUTABLE", velo_executable());
     command.env("TMPDIR", &node.dir).env("VELO_DATA_DIR", node.dir.join("data")).stdin(Stdio::null());
     command

@@ -92,7 +92,7 @@ impl Model {
     fn program(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.python);
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).envs(CREDENTIALS);
-        command.arg("-B").args(arguments).env("PYTHONPATH", CLIENT).env("OMP_NUM_THREADS", "1");
+        command.args(arguments).env("PYTHONPATH", CLIENT).env("OMP_NUM_THREADS", "1");
         command
     }
 

@@ -250,7 +250,7 @@ impl Run {
 
     fn program(&self, node: Option<&Node>, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.python);
-        command.args(["-B", PROGRAM]).args(arguments).env("PYTHONPATH", CLIENT).stdin(Stdio::null());
+        command.arg(PROGRAM).args(arguments).env("PYTHONPATH", CLIENT).stdin(Stdio::null());
         command.envs(node.map(|node| ("VELO_DATA_DIR", node.dir.join("data"))));
         command
     }
