@@ -15,6 +15,8 @@ const NAME: &str = "a bucket of 20 MB/s";
 const LINK: Link = Link { bytes_per_s: 20_000_000, has_tls: true };
 const HOSTS: [usize; 5] = [1, 2, 4, 8, 16];
 const TIER: &str = "512MiB";
+/// Above this load the hosts wait for the processor that they share, and their time says little about Velo.
+const MAX_BUSY_PERCENT: f64 = 70.0;
 /// The way of the loader, its setting, and its label.
 const RIVALS: [[&str; 3]; 3] = [
     ["runai", "8", "Run:ai streamer"],
@@ -31,6 +33,7 @@ pub(super) fn measure(report: &mut Report, python: &Path, rounds: usize) -> anyh
     let bucket = model.serve(LINK)?;
     let labels = ["Velo"].into_iter().chain(RIVALS.map(|[.., label]| label));
     let mut curves = Vec::from_iter(labels.map(|name| Curve { name: name.to_owned(), values: Vec::new() }));
+    let mut loads = Vec::new();
     for &hosts in counts {
         let samples = (0..rounds).map(|_| load(&bucket, hosts)).collect::<anyhow::Result<Vec<_>>>()?;
         let seconds = median_of(&samples, |sample| sample.seconds);
@@ -46,16 +49,27 @@ pub(super) fn measure(report: &mut Report, python: &Path, rounds: usize) -> anyh
         }
         let name = format!("{NAME}, {hosts} host{}", if hosts == 1 { "" } else { "s" });
         report.ratio(&name, (seconds, "s"), against.join("; "), best / seconds, Thresholds::NONE);
+        let busy = median_of(&samples, |sample| sample.busy_percent);
+        report.at_most(
+            &format!("{name}, load of the machine"),
+            busy,
+            "%",
+            MAX_BUSY_PERCENT,
+            MAX_BUSY_PERCENT,
+        );
+        loads.push(busy);
         if Some(&hosts) == counts.last() {
             report.at_most(&format!("{name} / one host"), seconds / curves[0].values[0], "×", 1.4, 1.1);
             let copies = median_of(&samples, |sample| sample.copies);
             report.at_most(&format!("{name}, copies from the bucket"), copies, "× the model", 1.1, 1.02);
-            let busy = median_of(&samples, |sample| sample.busy_percent);
-            report.at_most(&format!("{name}, load of the machine"), busy, "%", 70.0, 70.0);
         }
     }
-    if report.is_published() {
-        let points = Vec::from_iter(counts.iter().map(usize::to_string));
+    let plotted = loads.iter().take_while(|&&busy| busy <= MAX_BUSY_PERCENT).count();
+    if report.is_published() && plotted > 1 {
+        let points = Vec::from_iter(counts[..plotted].iter().map(usize::to_string));
+        for curve in &mut curves {
+            curve.values.truncate(plotted);
+        }
         let title = "Seconds until all hosts have loaded 128 MiB from a bucket of 20 MB/s";
         chart::write("engine", title, "hosts", Scale::Decades(0, 3), &points, &curves)?;
     }
