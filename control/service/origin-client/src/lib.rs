@@ -68,7 +68,7 @@ pub use metered::{Metering, RequestBudget};
 pub use objects::ObjectStores;
 pub use pipe::PipeWriter;
 pub use probe::ProbeResult;
-pub use range::Ranges;
+pub use range::{CountedRange, Ranges};
 pub use receive::Receiver;
 pub use retry::with_retries;
 pub use servers::{add_shared_folder, current_delay, record_delay, server, wait_for_outage};

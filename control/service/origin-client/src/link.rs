@@ -36,6 +36,8 @@ pub(super) struct Link {
     permits: Semaphore,
     /// The number of files with running ranges.
     pub(super) files: AtomicUsize,
+    /// The number of unfinished ranges of all files.
+    pub(super) ranges: AtomicUsize,
     state: Mutex<State>,
 }
 
@@ -116,7 +118,12 @@ impl Link {
             last_busy: None,
             last_replacement: None,
         };
-        Arc::new(Self { permits: Semaphore::new(0), files: AtomicUsize::new(0), state: Mutex::new(state) })
+        Arc::new(Self {
+            permits: Semaphore::new(0),
+            files: AtomicUsize::new(0),
+            ranges: AtomicUsize::new(0),
+            state: Mutex::new(state),
+        })
     }
 
     /// Returns the current number of connections, which is at most `max_connections`.

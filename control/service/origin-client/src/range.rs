@@ -22,6 +22,8 @@ const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SHARED_RANGE_TIME: Duration = Duration::from_millis(400);
 /// Maximum number of times that a slow range is repeated. After that, the file is the likely cause.
 const MAX_REPLACEMENTS: u32 = 2;
+/// The number of unfinished ranges for each connection at which a server has no room for more.
+const RANGES_PER_CONNECTION: usize = 2;
 
 /// The source of the ranges of one version of a file.
 pub struct Ranges {
@@ -48,6 +50,22 @@ impl Ranges {
         }
         let connections = self.link.connections(self.remote.limit.max_connections());
         (connections + connections / 4).div_ceil(self.files())
+    }
+
+    /// Returns the number of further ranges that all files of the server together should take on. A range beyond that
+    /// would wait so long for a connection that another node repeats it.
+    pub fn room(&self) -> usize {
+        let connections = self.link.connections(self.remote.limit.max_connections());
+        (connections * RANGES_PER_CONNECTION).saturating_sub(self.link.ranges.load(Ordering::Relaxed))
+    }
+
+    /// Counts a range as unfinished until the result is dropped.
+    pub fn count_range(self: &Arc<Self>) -> CountedRange {
+        if self.running.fetch_add(1, Ordering::Relaxed) == 0 {
+            self.link.files.fetch_add(1, Ordering::Relaxed);
+        }
+        self.link.ranges.fetch_add(1, Ordering::Relaxed);
+        CountedRange(Arc::clone(self))
     }
 
     /// Returns the least useful length of a range. Short ranges only keep all connections busy until the end of a file,
@@ -79,15 +97,31 @@ impl Ranges {
     }
 
     pub(crate) fn start(self: &Arc<Self>, range: Range<u64>) -> RangeRead {
-        if self.running.fetch_add(1, Ordering::Relaxed) == 0 {
-            self.link.files.fetch_add(1, Ordering::Relaxed);
-        }
         // Under a rate limit, the duration of a request says nothing about its connection.
         let is_throttled = self.remote.limit.has_rate_limit() || self.is_rate_limited();
         // All reads of a shared folder use the connections of its mount.
         let is_shared = matches!(self.remote.location, Location::Shared(_));
         let replacements = if is_throttled || is_shared { MAX_REPLACEMENTS } else { 0 };
-        RangeRead { ranges: Arc::clone(self), rest: range, request: None, replacements }
+        RangeRead {
+            ranges: Arc::clone(self),
+            rest: range,
+            request: None,
+            replacements,
+            _counted: self.count_range(),
+        }
+    }
+}
+
+/// A range that counts towards the use of its server's connections.
+pub struct CountedRange(Arc<Ranges>);
+
+impl Drop for CountedRange {
+    fn drop(&mut self) {
+        let Ranges { running, link, .. } = &*self.0;
+        link.ranges.fetch_sub(1, Ordering::Relaxed);
+        if running.fetch_sub(1, Ordering::Relaxed) == 1 {
+            link.files.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -106,6 +140,7 @@ pub(crate) struct RangeRead {
     /// The unfinished request, and the time at which the caller got its last bytes.
     request: Option<(Request, Instant)>,
     replacements: u32,
+    _counted: CountedRange,
 }
 
 impl RangeRead {
@@ -157,14 +192,6 @@ impl RangeRead {
             }
         }
         Ok(0)
-    }
-}
-
-impl Drop for RangeRead {
-    fn drop(&mut self) {
-        if self.ranges.running.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.ranges.link.files.fetch_sub(1, Ordering::Relaxed);
-        }
     }
 }
 

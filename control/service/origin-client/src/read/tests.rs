@@ -200,6 +200,21 @@ async fn files_share_the_connections_of_their_server() {
 }
 
 #[tokio::test]
+async fn files_of_a_server_have_room_for_two_ranges_for_each_connection() {
+    let remote = remote("http://127.0.0.1:9/file");
+    let [first, second] = [(); 2].map(|()| Ranges::new(remote.clone(), VersionCheck::Hash, Arc::default()));
+    assert_eq!(first.room(), 32);
+    let counted = Vec::from_iter((0..20).map(|_| first.count_range()));
+    assert_eq!([first.room(), second.room()], [12, 12]);
+    let reads = Vec::from_iter((0..13).map(|_| second.start(0..1)));
+    assert_eq!([first.room(), second.room()], [0, 0]);
+    drop(counted);
+    assert_eq!(first.room(), 19);
+    drop(reads);
+    assert_eq!([first.room(), first.window()], [32, 20]);
+}
+
+#[tokio::test]
 async fn a_busy_server_gets_fewer_connections() {
     let url = mock::serve(|request| match request.index {
         0 => StatusCode::SERVICE_UNAVAILABLE.into_response(),

@@ -185,11 +185,15 @@ impl Joint {
             }
             // The update reserves the space, so it precedes the runs.
             let updated = progress.insert(self.update(&wanted).await?);
-            let missing = granted
+            let mut missing = granted
                 .into_iter()
                 .filter(|run| run.end <= updated.have.len() && !updated.have.contains_all(run.clone()));
+            let urgent = self.urgent_ranges(&wanted);
             if let Some(runs) = &mut self.runs {
-                missing.for_each(|run| runs.start(run));
+                // Other files may have used the room during the report. The next report returns the rest to the board.
+                let room = runs.room(urgent);
+                missing.by_ref().take(room).for_each(|run| runs.start(run));
+                self.has_news |= missing.next().is_some();
             }
             if updated.have.is_full()
                 && let Some(mapped) = self.finish().await?
@@ -210,11 +214,13 @@ impl Joint {
         self.notes.add_downloaded(downloaded);
     }
 
+    /// Returns the number of ranges that a reader waits for, and that no node has downloaded.
+    fn urgent_ranges(&self, wanted: &Wanted) -> usize {
+        wanted.ordered[..wanted.urgent].iter().filter(|range| !self.notes.participant.knows(range)).count()
+    }
+
     async fn report(&mut self, wanted: &Wanted, progress: Option<&Progress>) -> Reply {
-        let urgent = wanted.ordered[..wanted.urgent]
-            .iter()
-            .filter(|range| !self.notes.participant.knows(range))
-            .count();
+        let urgent = self.urgent_ranges(wanted);
         // The other nodes take over the runs and the digest of a node whose volume has stalled.
         let is_stalled = self.download.writes.is_stalled();
         let runs = self.runs.as_ref().filter(|_| !is_stalled);

@@ -55,9 +55,19 @@ impl Runs {
             if self.is_mirrored() || self.ranges.is_rate_limited() { METERED_RUN_PIECES } else { RUN_PIECES };
         let min_pieces =
             (self.ranges.min_bytes() / PIECE_BYTES).clamp(min_pieces.into(), max_pieces.into()) as u16;
-        let runs = (window + urgent.min(URGENT_RUNS)).saturating_sub(self.running.len());
+        let runs =
+            (window + urgent.min(URGENT_RUNS)).saturating_sub(self.running.len()).min(self.room(urgent));
         let [runs, window] = [runs, window].map(|count| u16::try_from(count).unwrap_or(u16::MAX));
         Capacity { runs, window, min_pieces, max_pieces }
+    }
+
+    /// Returns the number of further runs that the other files of the server leave to this one. A file can always have
+    /// one run, and any number while a reader waits for it.
+    pub(super) fn room(&self, urgent: usize) -> usize {
+        if urgent > 0 || self.is_mirrored() {
+            return usize::MAX;
+        }
+        self.ranges.room().max(usize::from(self.running.is_empty()))
     }
 
     pub(super) fn running(&self) -> impl Iterator<Item = Range<u64>> {
@@ -71,6 +81,8 @@ impl Runs {
         let pieces = run.clone();
         let mirror = self.is_mirrored().then(|| self.remote.clone());
         let ranges = Arc::clone(&self.ranges);
+        // The other files must see the run before its task has begun. Then its receiver counts it.
+        let counted = mirror.is_none().then(|| ranges.count_range());
         let task = self.tasks.spawn(scoped(async move {
             let receive = |rest| match &mirror {
                 Some(remote) => remote
@@ -79,6 +91,7 @@ impl Runs {
                 None => Receiver::of_range(&ranges, rest),
             };
             let started = Instant::now();
+            drop(counted);
             write_run(&draft, &download.arrivals, bytes, &receive, &|| download.writes.begin()).await?;
             Ok((pieces, started.elapsed()))
         }));
