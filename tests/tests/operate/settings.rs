@@ -213,4 +213,12 @@ fn warm_takes_zones_and_names_of_nodes() {
     names.sort_unstable();
     assert_eq!(names, [Some("one"), Some("two")]);
     assert_eq!(node.run(&["warm", "file", "--nodes", "east,four"]).status.code(), Some(2));
+
+    cluster.nodes[3].kill();
+    let node = &cluster.nodes[0];
+    wait_until("the node is down", || node.ok(&["peers"]).contains("down"));
+    assert_eq!(node.json(&["warm", "file", "--nodes", "west"])["down"].as_array().map(Vec::len), Some(1));
+    let output = node.run(&["warm", "file", "--nodes", "two,three"]);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("is on 1 of 2 nodes"), "{output:?}");
 }

@@ -74,6 +74,18 @@ pub struct Target {
     last_response: Instant,
 }
 
+impl Target {
+    fn new(candidate: Candidate, ended: Option<WarmEnd>) -> Self {
+        Self {
+            node: candidate.node,
+            zone: candidate.zone,
+            state: WarmState { number: 0, done_bytes: 0, total_bytes: 0, waiting: None, ended },
+            started: false,
+            last_response: Instant::now(),
+        }
+    }
+}
+
 /// A warm request that this node coordinates.
 #[derive(Debug)]
 pub struct Warm {
@@ -97,15 +109,16 @@ impl Warm {
 }
 
 impl Warming {
-    /// Chooses `all` nodes, a number of them, a list, or a zone. Returns the targets with their zones, and
-    /// the skipped nodes that are down.
+    /// Chooses `all` nodes, a number of them, a list, or a zone. Returns the targets, and the skipped nodes that are
+    /// down. A node that is down and was chosen by its name is a target that has failed.
     async fn choose_targets(
         &self,
         content: &WarmContent,
         selector: &str,
-    ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
+    ) -> Result<(Vec<Target>, Vec<NodeId>), WarmError> {
         let mut candidates = Vec::new();
         let mut down = Vec::new();
+        let mut missed = Vec::new();
         let silent = self.cluster.silent_members().await;
         let count = selector.parse::<u16>().ok();
         let is_eligible =
@@ -170,7 +183,7 @@ impl Warming {
             };
             let is_in =
                 |part: &str, nodes: &[Candidate]| nodes.iter().any(|candidate| is_meant(part, candidate));
-            // A node that is down is skipped with a warning, unless no other is meant.
+            // A node that is down does not keep the others from being warmed.
             let has_target = parts.iter().any(|part| is_in(part, &candidates));
             let is_known = |part: &str| is_in(part, &candidates) || has_target && is_in(part, &down);
             if let Some(part) = parts.iter().find(|part| !is_known(part)) {
@@ -181,12 +194,20 @@ impl Warming {
                 .iter()
                 .chain(&down)
                 .filter(|candidate| parts.iter().any(|part| is_meant(part, candidate)));
+            let named = Vec::from_iter(parts.iter().copied().filter(|part| !zones.contains(part)));
             let meant: BTreeSet<NodeId> = meant.map(|candidate| candidate.node).collect();
             candidates.retain(|candidate| meant.contains(&candidate.node));
             down.retain(|candidate| meant.contains(&candidate.node));
+            missed.extend(
+                down.extract_if(.., |candidate| {
+                    named.contains(&self.cluster.name_of(&candidate.node).as_str())
+                }),
+            );
         }
-        let candidates = candidates.into_iter().map(|candidate| (candidate.node, candidate.zone)).collect();
-        Ok((candidates, down.into_iter().map(|candidate| candidate.node).collect()))
+        let failure = WarmEnd::Failed { code: ErrorCode::Unreachable, reason: "the node is down".to_owned() };
+        let missed = missed.into_iter().map(|candidate| Target::new(candidate, Some(failure.clone())));
+        let targets = candidates.into_iter().map(|candidate| Target::new(candidate, None)).chain(missed);
+        Ok((targets.collect(), down.into_iter().map(|candidate| candidate.node).collect()))
     }
 
     /// Finds the complete holders. Members are queried directly, because the directory learns of new content
@@ -222,18 +243,8 @@ impl Warming {
         content: WarmContent,
         nodes: &str,
     ) -> Result<Arc<Warm>, WarmError> {
-        let (chosen, down) = self.choose_targets(&content, nodes).await?;
-        let state = WarmState { number: 0, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
-        let last_response = Instant::now();
-        let nodes = chosen.into_iter();
-        let nodes = nodes.map(|(node, zone)| Target {
-            node,
-            zone,
-            state: state.clone(),
-            started: false,
-            last_response,
-        });
-        let nodes = Mutex::new(nodes.collect());
+        let (targets, down) = self.choose_targets(&content, nodes).await?;
+        let nodes = Mutex::new(targets);
         let warm = {
             let mut requests = self.requests.lock();
             // A caller from before a restart must not get the result of another's request.
