@@ -92,7 +92,7 @@ impl Restore<'_> {
         }));
         if let Some(repository) = RepositoryName::from_log_name(name) {
             if current.is_none_or(|current| current.id.is_none()) {
-                self.repository(&repository, newest, report).await?;
+                self.repository(&repository, newest, &diverged, report).await?;
             }
             return Ok(());
         }
@@ -153,6 +153,7 @@ impl Restore<'_> {
         &self,
         repository: &RepositoryName,
         newest: &Entry,
+        diverged: &[&Entry],
         report: &mut RestoredName,
     ) -> Result<(), Failure> {
         let context = self.context;
@@ -160,12 +161,33 @@ impl Restore<'_> {
             .warnings
             .extend(newest.has(DAMAGED).then(|| format!("the backup of {} is damaged", newest.label())));
         if !self.dry_run {
-            let blobs = Vec::from_iter(context.manifest.record(newest).await?.blobs());
-            for_all(blobs, |blob| objects::fetch(context, blob)).await?;
-            context.repositories.backups.restore(repository, newest.id.blob).await?;
+            self.fetch(newest).await?;
+            let mut lost = Vec::new();
+            for entry in diverged.iter().rev() {
+                // Damage to another history must not hold up the restore. After other errors, the user tries again.
+                match self.fetch(entry).await {
+                    Ok(()) => lost.push(entry.id.blob),
+                    Err(failure) if matches!(failure.code, FailureCode::NotFound | FailureCode::Mismatch) => {
+                        report.warnings.push(format!("{} cannot be read: {failure}", entry.label()));
+                    }
+                    Err(failure) => return Err(failure),
+                }
+            }
+            if context.repositories.backups.restore(repository, newest.id.blob, &lost).await? > 0 {
+                report.warnings.push(format!(
+                    "pushes that the old cluster had lost are kept as conflicts: `velo repo status {repository}` lists them"
+                ));
+            }
         }
         report.versions = 1;
         Ok(())
+    }
+
+    /// Brings the objects of a version into the store.
+    async fn fetch(&self, entry: &Entry) -> Result<(), Failure> {
+        let context = self.context;
+        let blobs = Vec::from_iter(context.manifest.record(entry).await?.blobs());
+        for_all(blobs, |blob| objects::fetch(context, blob)).await.map(drop)
     }
 
     /// Reads the records, and asks the origin for each of their objects. A mark shows only what was there once.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use velo_core::cluster::Cluster;
 use velo_core::transfers::origin;
-use velo_git::{DesiredRefs, RepositoryName, Snapshot, Update, VerifiedUpdate};
+use velo_git::{DesiredRefs, Git, Refs, RepositoryName, Snapshot, Update, VerifiedUpdate};
 use velo_object::{BlobId, NodeId, SizedBlob};
 use velo_peers::signed::{Signed, Statement};
 use velo_runtime::boxed;
@@ -29,6 +29,18 @@ struct Entries {
     snapshot: Snapshot,
     updates: Vec<VerifiedUpdate>,
     blobs: Vec<SizedBlob>,
+}
+
+impl Entries {
+    fn head(&self) -> &VerifiedUpdate {
+        self.updates.last().expect("the head")
+    }
+
+    fn refs(&self) -> Refs {
+        let mut refs = self.snapshot.refs();
+        self.updates.iter().for_each(|verified| verified.update.apply(&mut refs));
+        refs
+    }
 }
 
 impl Backups {
@@ -84,11 +96,49 @@ impl Backups {
         Ok(self.entries(name, head).await?.blobs)
     }
 
+    /// Sets the refs of a repository to a state whose snapshot is installed. `before` has its present refs. Those that
+    /// differ from `baseline`, and that the state does not contain, become conflicts. Returns their number.
+    async fn set_refs(
+        &self,
+        git: &Git,
+        state: &Entries,
+        before: &Refs,
+        baseline: Refs,
+    ) -> Result<usize, RepositoryError> {
+        let quarantine = self.objects.index(git, &state.updates).await?;
+        let refs = state.refs();
+        let wanted = before.keys().chain(refs.keys()).map(|name| (name.clone(), refs.get(name).copied()));
+        let wanted = wanted.collect();
+        let head = state.head().update.head.clone();
+        let git = git.clone();
+        let applied = blocking(move || {
+            quarantine.check_connected(&Vec::from_iter(refs.values().copied()))?;
+            let _kept = quarantine.migrate()?;
+            git.apply(&DesiredRefs {
+                baseline: &baseline,
+                refs: wanted,
+                head: &head,
+                node: "restored",
+                stale_lock_age: STALE_LOCK_AGE,
+            })
+        })
+        .await?;
+        Ok(applied.conflicts.len())
+    }
+
     /// Creates a repository from blobs in the store, with this node as its primary. An interrupted call can be repeated.
+    ///
+    /// `lost` has the heads of histories that the old cluster had lost, oldest first. Their refs become conflicts, unless
+    /// a later one contains them. Returns the number of these conflicts.
     #[boxed]
-    pub async fn restore(&self, name: &RepositoryName, head: BlobId) -> Result<(), RepositoryError> {
+    pub async fn restore(
+        &self,
+        name: &RepositoryName,
+        head: BlobId,
+        lost: &[BlobId],
+    ) -> Result<usize, RepositoryError> {
         self.primary.heads.check_may_be_primary()?;
-        let Entries { snapshot, updates, .. } = self.entries(name, head).await?;
+        let state = self.entries(name, head).await?;
         let repository = self.primary.registry.get_or_insert(name);
         let _guard = repository.term_lock.lock().await;
         let git = repository.git.clone();
@@ -103,28 +153,20 @@ impl Backups {
             std::fs::remove_dir_all(git.dir())?;
         }
         std::fs::create_dir_all(&marker)?;
-        let mut refs = snapshot.refs();
-        let baseline = self.objects.install(&repository, snapshot).await?.refs();
-        updates.iter().for_each(|verified| verified.update.apply(&mut refs));
-        let mut rules = velo_git::Rules::of(&refs);
+        let mut before = self.objects.install(&repository, state.snapshot.clone()).await?.refs();
+        // Only the refs of the first snapshot may be replaced without a conflict.
+        let mut baseline = before.clone();
+        let mut conflicts = 0;
+        for head in lost {
+            let other = self.entries(name, *head).await?;
+            self.objects.install(&repository, other.snapshot.clone()).await?;
+            conflicts += self.set_refs(&git, &other, &before, std::mem::take(&mut baseline)).await?;
+            before = other.refs();
+        }
+        conflicts += self.set_refs(&git, &state, &before, baseline).await?;
+        let mut rules = velo_git::Rules::of(&state.refs());
         rules.disown();
-        let quarantine = self.objects.index(&git, &updates).await?;
-        let Update { head, mut zones, acknowledgement, .. } =
-            updates.last().expect("the head").update.clone();
-        blocking(move || {
-            quarantine.check_connected(&Vec::from_iter(refs.values().copied()))?;
-            let _kept = quarantine.migrate()?;
-            let wanted =
-                baseline.keys().chain(refs.keys()).map(|name| (name.clone(), refs.get(name).copied()));
-            git.apply(&DesiredRefs {
-                baseline: &baseline,
-                refs: wanted.collect(),
-                head: &head,
-                node: "restored",
-                stale_lock_age: STALE_LOCK_AGE,
-            })
-        })
-        .await?;
+        let Update { mut zones, acknowledgement, .. } = state.head().update.clone();
         // Zones that this cluster lacks would leave the repository without replicas.
         let existing: BTreeSet<String> =
             self.cluster.roster().iter().map(|entry| entry.member.record.zone.clone()).collect();
@@ -132,6 +174,7 @@ impl Backups {
             zones.clear();
         }
         self.primary.add_repository(name, zones, acknowledgement, rules).await?;
-        Ok(std::fs::remove_dir(marker)?)
+        std::fs::remove_dir(marker)?;
+        Ok(conflicts)
     }
 }

@@ -16,6 +16,54 @@ fn take_over(node: &Node) {
 }
 
 #[test]
+fn a_restored_repository_has_the_pushes_that_the_old_cluster_had_lost() {
+    let site = Site::new();
+    let mut cluster = site.cluster(1);
+    let node = &mut cluster.nodes[0];
+    let mut author = Author::new(&site.path("author.git"), 1);
+    let primary = node.dir.join("code.git");
+    author.write("main", 3);
+    let work = author.dir().to_owned();
+    let tip = |branch: &str| git(&work, &["rev-parse", branch]).trim().to_owned();
+    let push = |node: &Node, branches: &[&str]| {
+        git(&work, &[&["push", "--quiet", text(&primary)], branches].concat());
+        node.ok(&["backup", "wait"]);
+    };
+    git(&work, &["clone", "--quiet", "--bare", "--no-hardlinks", ".", text(&primary)]);
+    node.ok(&["backup", "add", "*"]);
+    node.ok(&["repo", "add", text(&primary), "--name", "code"]);
+    node.ok(&["backup", "wait"]);
+    site.archive(node);
+    let base = tip("main");
+    author.write("main", 2);
+    author.write("topic", 2);
+    author.write("again", 2);
+    push(node, &["main", "topic", "again"]);
+    let lost = BTreeSet::from([tip("main"), tip("topic")]);
+
+    site.go_back(node);
+    git(&work, &["update-ref", "refs/heads/main", &base]);
+    author.write("main", 1);
+    author.write("again", 1);
+    push(node, &["main", "again"]);
+    wait_until("both histories are saved", || status(node, "repositories/code")["diverged"][0].is_object());
+    drop(cluster);
+
+    let new = site.cluster(1);
+    let node = &new.nodes[0];
+    take_over(node);
+    let url = format!("http://velo:{}@{}/code.git", node.token(), node.git().expect("an endpoint"));
+    git(site.0.path(), &["clone", "--quiet", "--mirror", &url, "clone.git"]);
+    let tips = |prefix: &str| {
+        let tips = git(&site.path("clone.git"), &["for-each-ref", "--format=%(objectname)", prefix]);
+        BTreeSet::from_iter(tips.lines().map(str::to_owned))
+    };
+    assert_eq!(tips("refs/heads/"), BTreeSet::from([tip("main"), tip("again")]));
+    assert_eq!(tips("refs/velo/conflict/"), lost);
+    assert!(node.ok(&["repo", "status", "code"]).contains("refs/velo/conflict/restored/heads/topic"));
+}
+
+#[test]
 fn a_prune_spares_the_files_that_a_name_without_a_backup_shares() {
     let site = Site::new();
     let cluster = site.cluster(1);

@@ -121,7 +121,7 @@ fn describe_diverged(view: &BackupName) -> Option<String> {
     let count = output::count(diverged.len() as u64, "version");
     let text = format!("the backup also has {count} of {name} that the cluster had lost");
     Some(match name.starts_with(REPOSITORIES) {
-        true => text,
+        true => format!("{text}: `velo backup restore` in another cluster brings them back as conflicts"),
         false => format!("{text}: `velo ref set {name} {id}` takes the last, and --json lists all"),
     })
 }
