@@ -39,7 +39,7 @@ fn a_qcow2_disk_changes_its_format_only_on_request() {
         qemu("qemu-img", &["compare", "-f", "raw", "-F", "qcow2", image.path(), copy]);
         assert!(
             messages(b, &["vm", "get", "vm", raw])
-                .contains("is a raw image, although this content was put from qcow2")
+                .contains("is a raw image, although equal content was put from qcow2")
         );
         image.assert_at(&paths[2]);
         refused(b, &["vm", "get", "vm", copy], 2, "--format raw");

@@ -70,7 +70,12 @@ impl Backup {
                     control.send_long(routes::SetBackupPolicy::request(&names, &BackupPolicyPut { ack }))?;
                 if let Ok(view) = status::load(control, Some(&names), None) {
                     if view.names.is_empty() {
-                        node.output.warn(format!("no name matches {} yet", policy.name));
+                        let hint = if policy.name.ends_with('*') {
+                            ""
+                        } else {
+                            ": a prefix ends with `/`, `:` or `*`"
+                        };
+                        node.output.warn(format!("no name matches {} yet{hint}", policy.name));
                     }
                     let covers = |wide: &str| {
                         wide.strip_suffix('*').is_some_and(|prefix| policy.name.starts_with(prefix))

@@ -144,7 +144,9 @@ impl Replicate {
                 }
                 let follows = self.follow || follow::is_prefix(&content);
                 if !follows && (self.ack.is_some() || !self.nodes.is_empty()) {
-                    return Err(Failure::usage("--ack and --nodes require --follow, or a prefix of names"));
+                    return Err(Failure::usage(
+                        "--ack and --nodes require --follow, or a prefix of names; --copies sets a number of nodes",
+                    ));
                 }
                 let wait = |for_copies: &dyn Fn(Wait<'_>) -> anyhow::Result<()>| {
                     let Some(timeout) = self.wait else { return Ok(()) };

@@ -57,6 +57,7 @@ pub enum Repo {
         name: RepositoryName,
     },
     /// Stop replication: the repository stays on its primary, and the replicas are deleted
+    #[command(alias = "rm")]
     Remove {
         /// Name of the repository
         #[arg(value_parser = RepositoryName::from_url_path)]

@@ -133,7 +133,7 @@ impl Report {
         }
         text.push_str(&self.savings_text());
         text.push_str(
-            "\nNext: `velo up --init` creates a cluster and prints the command for a second machine.\n",
+            "\nNext: `velo up --init --background` creates a cluster and prints the command for a second machine.\n",
         );
         text
     }

@@ -88,7 +88,7 @@ impl Summary {
         let source = self
             .source_format
             .as_ref()
-            .map(|format| format!(", although this content was put from {format}"));
+            .map(|format| format!(", although equal content was put from {format}"));
         (source.is_some() || is_misnamed).then(|| {
             format!(
                 "{} is a raw image{}: --format qcow2 writes qcow2",
