@@ -165,6 +165,6 @@ pub struct Timeline {
     /// Whether it has ended with an error.
     pub failed: bool,
     /// A letter for each of up to 64 equal parts of that time. It stands for the cause, or else for the source: `p` for
-    /// peers, `o` for an origin, and `?` for none.
+    /// peers, `o` for a server, and `?` for none.
     pub marks: String,
 }

@@ -46,7 +46,7 @@ pub struct LiveSnapshot {
     pub measured: bool,
     /// Current throughput.
     pub rates: Sample,
-    /// Bytes received from peers, the cache and origins since the node started, as in `/metrics`.
+    /// Bytes received from peers, the cache and servers since the node started, as in `/metrics`.
     pub received_bytes: u64,
     /// Bytes sent since velod started.
     pub sent_bytes: u64,

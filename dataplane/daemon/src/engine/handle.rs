@@ -220,7 +220,7 @@ impl EngineHandle {
         }
     }
 
-    /// Reports a complete blob that entered the store by a put or from an origin. Jobs stop fetching it, and
+    /// Reports a complete blob that entered the store by a put or from a server. Jobs stop fetching it, and
     /// interested peers are notified.
     pub fn notify_stored(&self, blob: BlobId, size_bytes: u64) {
         self.shared.inbox.push(Input::Stored(blob, size_bytes));

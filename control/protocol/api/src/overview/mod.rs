@@ -18,7 +18,7 @@ use crate::{OverviewState, Severity};
 pub struct Overview {
     /// Time of the collection.
     pub at_ms: u64,
-    /// The total receive rates from peers, caches and origins, at intervals of two seconds, newest first.
+    /// The total receive rates from peers, caches and servers, at intervals of two seconds, newest first.
     pub throughput: Vec<[u64; 3]>,
     /// The members that have not left.
     pub nodes: Vec<NodeOverview>,

@@ -36,7 +36,7 @@ impl Diagnosis {
             cause_seconds,
             transfers_running: gauge(
                 "transfers_running",
-                "Running downloads of this node, from peers and from origins",
+                "Running downloads of this node, from peers and from servers",
             ),
             content_failed: gauge("content_failed", "Declared content that this host cannot fetch"),
             clock_offset_seconds: gauge(

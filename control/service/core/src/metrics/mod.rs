@@ -244,7 +244,7 @@ impl Metrics {
         let tier_seconds = HistogramVec::new(tier_seconds.buckets(LOOKUP_SECONDS.to_vec()), &["tier"]);
         let tier_seconds = tier_seconds.expect("a valid name");
         registry.register(Box::new(tier_seconds.clone())).expect("registered once");
-        let amplification = "Bytes read from origins by this node per byte of imported content";
+        let amplification = "Bytes read from servers by this node per byte of imported content";
         let origin_amplification =
             Gauge::new("velo_origin_amplification_ratio", amplification).expect("a valid name");
         registry.register(Box::new(origin_amplification.clone())).expect("registered once");
@@ -318,7 +318,7 @@ impl Metrics {
             origin_write_lock,
             origin_needed_bytes: counter(
                 "origin_needed_bytes_total",
-                "Bytes of content that this node brought into the cluster from an origin",
+                "Bytes of content that this node brought into the cluster from a server",
             ),
             origin_amplification,
             mirror_documents: counter(

@@ -37,7 +37,7 @@ const SPARING_INTERVAL: Duration = Duration::from_secs(9);
 const ACTIVE_TIME: Duration = Duration::from_secs(5);
 /// The time for which a node tells its receivers of the limit that it has found at an origin.
 const UPSTREAM_TIME: Duration = Duration::from_secs(3);
-/// The time for which refusals still slow the reads from an origin, through pauses and fewer connections.
+/// The time for which refusals still slow the reads from a server, through pauses and fewer connections.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 /// The loss of a packet fabric that counts as its limit.
 const LOSS_PPM: u64 = 30_000;
@@ -237,7 +237,7 @@ impl Causes {
         decisive(self.strain(), path.cause(self.name(), "the client"))
     }
 
-    /// Returns the limit of the reads from an origin, if those bring most of the bytes. `is_waiting` tells of a pause that
+    /// Returns the limit of the reads from a server, if those bring most of the bytes. `is_waiting` tells of a pause that
     /// a server has caused.
     fn of_origin(&self, window: &Window, is_waiting: bool) -> Option<Cause> {
         let bytes = window.increase(|sample| sample.origin_bytes);
