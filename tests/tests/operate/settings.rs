@@ -221,4 +221,11 @@ fn warm_takes_zones_and_names_of_nodes() {
     let output = node.run(&["warm", "file", "--nodes", "two,three"]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("is on 1 of 2 nodes"), "{output:?}");
+
+    let ids = [1, 2].map(|index| cluster.nodes[index].id().to_string()).join(",");
+    cluster.nodes[1].stop();
+    let node = &cluster.nodes[0];
+    wait_until("the node has left", || node.ok(&["peers"]).contains("left"));
+    assert_eq!(node.run(&["warm", "file", "--nodes", "one,two"]).status.code(), Some(1));
+    assert_eq!(node.json(&["warm", "file", "--nodes", &ids])["down"].as_array().map(Vec::len), Some(1));
 }

@@ -110,7 +110,7 @@ impl Warm {
 
 impl Warming {
     /// Chooses `all` nodes, a number of them, a list, or a zone. Returns the targets, and the skipped nodes that are
-    /// down. A node that is down and was chosen by its name is a target that has failed.
+    /// down. A node that does not run and was chosen by its name is a target that has failed.
     async fn choose_targets(
         &self,
         content: &WarmContent,
@@ -118,21 +118,19 @@ impl Warming {
     ) -> Result<(Vec<Target>, Vec<NodeId>), WarmError> {
         let mut candidates = Vec::new();
         let mut down = Vec::new();
+        let mut stopped = Vec::new();
         let mut missed = Vec::new();
         let silent = self.cluster.silent_members().await;
         let count = selector.parse::<u16>().ok();
         let is_eligible =
             |record: &MemberRecord| if count.is_some() { record.is_target() } else { record.takes_content() };
-        for entry in self
-            .cluster
-            .roster()
-            .iter()
-            .filter(|entry| !entry.has_left() && is_eligible(&entry.member.record))
-        {
+        for entry in self.cluster.roster().iter().filter(|entry| is_eligible(&entry.member.record)) {
             let node = entry.member.node();
             let record = &entry.member.record;
             let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
-            if self.cluster.tenure(entry).is_up() && !silent.contains(&node) {
+            if entry.has_left() {
+                stopped.push(candidate);
+            } else if self.cluster.tenure(entry).is_up() && !silent.contains(&node) {
                 candidates.push(candidate);
             } else if !record.is_ephemeral() {
                 down.push(candidate);
@@ -165,6 +163,7 @@ impl Warming {
             selector.split(',').map(NodeId::from_hex).collect::<Result<BTreeSet<_>, _>>()
         {
             candidates.retain(|candidate| listed.contains(&candidate.node));
+            down.append(&mut stopped);
             down.retain(|candidate| listed.contains(&candidate.node));
             if candidates.is_empty() {
                 return Err(WarmError::TooFew { requested: listed.len().to_string(), available: 0 });
@@ -181,30 +180,28 @@ impl Warming {
                 true => candidate.zone == part,
                 false => self.cluster.name_of(&candidate.node) == part,
             };
-            let is_in =
-                |part: &str, nodes: &[Candidate]| nodes.iter().any(|candidate| is_meant(part, candidate));
-            // A node that is down does not keep the others from being warmed.
-            let has_target = parts.iter().any(|part| is_in(part, &candidates));
-            let is_known = |part: &str| is_in(part, &candidates) || has_target && is_in(part, &down);
-            if let Some(part) = parts.iter().find(|part| !is_known(part)) {
-                let zones = zones.iter().copied().collect::<Vec<_>>().join(", ");
-                return Err(WarmError::Zone { zone: (*part).to_owned(), zones });
+            for part in &parts {
+                if candidates.iter().any(|candidate| is_meant(part, candidate)) {
+                    continue;
+                }
+                // A node that is absent does not keep the others from being warmed.
+                let Some(absent) = down.iter().chain(&stopped).find(|candidate| is_meant(part, candidate))
+                else {
+                    let zones = zones.iter().copied().collect::<Vec<_>>().join(", ");
+                    return Err(WarmError::Zone { zone: (*part).to_owned(), zones });
+                };
+                if !missed.contains(absent) {
+                    missed.push(absent.clone());
+                }
             }
-            let meant = candidates
-                .iter()
-                .chain(&down)
-                .filter(|candidate| parts.iter().any(|part| is_meant(part, candidate)));
-            let named = Vec::from_iter(parts.iter().copied().filter(|part| !zones.contains(part)));
-            let meant: BTreeSet<NodeId> = meant.map(|candidate| candidate.node).collect();
-            candidates.retain(|candidate| meant.contains(&candidate.node));
-            down.retain(|candidate| meant.contains(&candidate.node));
-            missed.extend(
-                down.extract_if(.., |candidate| {
-                    named.contains(&self.cluster.name_of(&candidate.node).as_str())
-                }),
-            );
+            let is_chosen = |candidate: &&Candidate| parts.iter().any(|part| is_meant(part, candidate));
+            let chosen = candidates.iter().chain(&down).filter(is_chosen);
+            let chosen = BTreeSet::from_iter(chosen.map(|candidate| candidate.node));
+            candidates.retain(|candidate| chosen.contains(&candidate.node));
+            down.retain(|candidate| chosen.contains(&candidate.node) && !missed.contains(candidate));
         }
-        let failure = WarmEnd::Failed { code: ErrorCode::Unreachable, reason: "the node is down".to_owned() };
+        let failure =
+            WarmEnd::Failed { code: ErrorCode::Unreachable, reason: "the node is not running".to_owned() };
         let missed = missed.into_iter().map(|candidate| Target::new(candidate, Some(failure.clone())));
         let targets = candidates.into_iter().map(|candidate| Target::new(candidate, None)).chain(missed);
         Ok((targets.collect(), down.into_iter().map(|candidate| candidate.node).collect()))
