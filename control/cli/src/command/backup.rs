@@ -12,7 +12,7 @@ use velo_context::node::Node;
 use velo_peers::refs::REPOSITORIES;
 
 pub(super) use self::maintain::format_removal;
-pub(super) use self::status::wait_for_name;
+pub(super) use self::status::{wait_for_name, warn_of_lost_pushes};
 
 /// Keep names and their versions in the origin, and restore them into a new cluster
 ///

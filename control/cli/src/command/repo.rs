@@ -23,8 +23,9 @@ use velo_git::{
 };
 
 use self::hook::Nodes;
+use super::backup::warn_of_lost_pushes;
 use super::stat::short_node_id;
-use crate::remote_helper;
+use crate::{prompt, remote_helper};
 
 /// Replicate Git repositories to all nodes
 ///
@@ -194,6 +195,12 @@ impl Repo {
                     return node.output.result(&json!({ "ok": true, "removed": view }), || {
                         format!("Velo no longer follows {}, and deletes its copies.", view.settings.url)
                     });
+                }
+                if warn_of_lost_pushes(node, &node.control()?, &name)
+                    && prompt::has_terminal()
+                    && !prompt::confirm(&format!("Remove `{name}` anyway?"))?
+                {
+                    anyhow::bail!("nothing was removed");
                 }
                 let link = repository(node, &name);
                 let link_target = fs::canonicalize(&link).ok().filter(|_| link.is_symlink());

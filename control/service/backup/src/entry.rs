@@ -149,10 +149,11 @@ pub(crate) fn restorable(entries: &[Entry]) -> Vec<&Entry> {
     entries
 }
 
-/// Returns one entry for each saved version of the other histories of a name.
+/// Returns one entry for each saved version of the other histories of a name, also if its record is missing.
 pub(crate) fn diverged(entries: &[Entry]) -> Vec<&Entry> {
-    let mut diverged =
-        Vec::from_iter(entries.iter().filter(|entry| entry.is_saved() && !entry.is_in_history()));
+    let is_diverged =
+        |entry: &&Entry| entry.has(SAVED) && !entry.is_released() && entry.diverged_ms().is_some();
+    let mut diverged = Vec::from_iter(entries.iter().filter(is_diverged));
     diverged.dedup_by_key(|entry| entry.value());
     diverged
 }

@@ -83,6 +83,18 @@ impl Restore<'_> {
             .first()
             .ok_or_else(|| Failure::new(FailureCode::NotFound, "the backup has no version of it"))?;
         let current = versions::current(&context.core, name);
+        if let Some(repository) = RepositoryName::from_log_name(name) {
+            report.warnings.extend(diverged.iter().map(|entry| {
+                format!(
+                    "{} has pushes that its cluster had lost: a restore that creates the repository keeps them as conflicts",
+                    entry.label()
+                )
+            }));
+            if current.is_none_or(|current| current.id.is_none()) {
+                self.repository(&repository, newest, &diverged, report).await?;
+            }
+            return Ok(());
+        }
         report.warnings.extend(diverged.iter().map(|entry| {
             format!(
                 "{} ({}) is of another history of the name, and stays out of its log",
@@ -90,12 +102,6 @@ impl Restore<'_> {
                 entry.id
             )
         }));
-        if let Some(repository) = RepositoryName::from_log_name(name) {
-            if current.is_none_or(|current| current.id.is_none()) {
-                self.repository(&repository, newest, &diverged, report).await?;
-            }
-            return Ok(());
-        }
         let inspected = self.inspect(saved.iter().chain(&diverged).copied(), &mut report.warnings).await?;
         let has_split_packs =
             inspected.iter().flat_map(|version| &version.record).any(|record| !record.split_packs.is_empty());
@@ -160,34 +166,46 @@ impl Restore<'_> {
         report
             .warnings
             .extend(newest.has(DAMAGED).then(|| format!("the backup of {} is damaged", newest.label())));
-        if !self.dry_run {
-            self.fetch(newest).await?;
-            let mut lost = Vec::new();
-            for entry in diverged.iter().rev() {
-                // Damage to another history must not hold up the restore. After other errors, the user tries again.
-                match self.fetch(entry).await {
-                    Ok(()) => lost.push(entry.id.blob),
-                    Err(failure) if matches!(failure.code, FailureCode::NotFound | FailureCode::Mismatch) => {
-                        report.warnings.push(format!("{} cannot be read: {failure}", entry.label()));
-                    }
-                    Err(failure) => return Err(failure),
-                }
-            }
-            if context.repositories.backups.restore(repository, newest.id.blob, &lost).await? > 0 {
-                report.warnings.push(format!(
-                    "pushes that the old cluster had lost are kept as conflicts: `velo repo status {repository}` lists them"
+        // Damage to a lost history must not hold up the rest.
+        let mut lost = Vec::new();
+        for version in self.inspect(diverged.iter().rev().copied(), &mut report.warnings).await? {
+            if self.is_readable(&version).await? {
+                lost.push(version.entry.id.blob);
+            } else {
+                report.error = Some(format!(
+                    "the origin lacks intact objects of the lost pushes in {}: copy them back, and restore into another cluster",
+                    version.entry.label()
                 ));
             }
+        }
+        if !self.dry_run {
+            self.fetch(&context.manifest.record(newest).await?).await?;
+            context.repositories.backups.restore(repository, newest.id.blob, &lost).await?;
         }
         report.versions = 1;
         Ok(())
     }
 
     /// Brings the objects of a version into the store.
-    async fn fetch(&self, entry: &Entry) -> Result<(), Failure> {
+    async fn fetch(&self, record: &Record) -> Result<(), Failure> {
         let context = self.context;
-        let blobs = Vec::from_iter(context.manifest.record(entry).await?.blobs());
-        for_all(blobs, |blob| objects::fetch(context, blob)).await.map(drop)
+        for_all(Vec::from_iter(record.blobs()), |blob| objects::fetch(context, blob)).await.map(drop)
+    }
+
+    /// Returns whether the origin has a version. Unless this is a dry run, its objects are then in the store.
+    async fn is_readable(&self, version: &Inspected) -> Result<bool, Failure> {
+        let Some(record) = version.record.as_ref().filter(|_| !version.lacks_objects) else {
+            return Ok(false);
+        };
+        if self.dry_run {
+            return Ok(true);
+        }
+        match self.fetch(record).await {
+            Err(failure) if matches!(failure.code, FailureCode::NotFound | FailureCode::Mismatch) => {
+                Ok(false)
+            }
+            fetched => fetched.map(|()| true),
+        }
     }
 
     /// Reads the records, and asks the origin for each of their objects. A mark shows only what was there once.

@@ -10,7 +10,7 @@ use velo_peers::repository::RepositoryName;
 use velo_peers::retention::NamePattern;
 
 use crate::context::{Context, for_all};
-use crate::entry::{self, DAMAGED, Entry};
+use crate::entry::{self, DAMAGED, Entry, RECORD};
 use crate::record::Settings;
 use crate::scheduler::covered_names;
 use crate::tasks::Tasks;
@@ -79,7 +79,8 @@ fn describe(context: &Context, name: &RefName, entries: &[Entry], is_own: bool) 
     let saved = if is_own { entry::saved(entries) } else { entry::restorable(entries) };
     let newest = saved.first().map(|entry| entry.value());
     let current = if is_own { versions::current(&context.core, name) } else { newest.clone() };
-    let state = if saved.iter().any(|entry| entry.has(DAMAGED) || entry.lacks_record()) {
+    let diverged = entry::diverged(entries);
+    let state = if saved.iter().chain(&diverged).any(|entry| entry.has(DAMAGED) || !entry.has(RECORD)) {
         BackupState::Damaged
     } else if current == newest {
         BackupState::Saved
@@ -96,7 +97,7 @@ fn describe(context: &Context, name: &RefName, entries: &[Entry], is_own: bool) 
     let is_ahead = |newest: &&&Entry| current.as_ref().is_none_or(|current| current.version < newest.version);
     let error = saved.first().filter(is_ahead).map(|newest| match current {
         Some(_) if RepositoryName::from_log_name(name).is_some() => {
-            "the backup is newer than this cluster: restore it into another cluster before the next push"
+            "the backup is newer than this cluster: restore it into another cluster, and fetch the lost pushes"
                 .to_owned()
         }
         Some(_) => format!(
@@ -110,7 +111,7 @@ fn describe(context: &Context, name: &RefName, entries: &[Entry], is_own: bool) 
         version: current.filter(|value| value.id.is_some()).map(|value| value.version),
         state,
         error,
-        diverged: entry::diverged(entries).into_iter().map(version).collect(),
+        diverged: diverged.into_iter().map(version).collect(),
         saved: saved.into_iter().map(version).collect(),
     }
 }

@@ -97,21 +97,21 @@ impl Backups {
     }
 
     /// Sets the refs of a repository to a state whose snapshot is installed. `before` has its present refs. Those that
-    /// differ from `baseline`, and that the state does not contain, become conflicts. Returns their number.
+    /// differ from `baseline`, and that the state does not contain, become conflicts.
     async fn set_refs(
         &self,
         git: &Git,
         state: &Entries,
         before: &Refs,
         baseline: Refs,
-    ) -> Result<usize, RepositoryError> {
+    ) -> Result<(), RepositoryError> {
         let quarantine = self.objects.index(git, &state.updates).await?;
         let refs = state.refs();
         let wanted = before.keys().chain(refs.keys()).map(|name| (name.clone(), refs.get(name).copied()));
         let wanted = wanted.collect();
         let head = state.head().update.head.clone();
         let git = git.clone();
-        let applied = blocking(move || {
+        blocking(move || {
             quarantine.check_connected(&Vec::from_iter(refs.values().copied()))?;
             let _kept = quarantine.migrate()?;
             git.apply(&DesiredRefs {
@@ -123,20 +123,20 @@ impl Backups {
             })
         })
         .await?;
-        Ok(applied.conflicts.len())
+        Ok(())
     }
 
     /// Creates a repository from blobs in the store, with this node as its primary. An interrupted call can be repeated.
     ///
     /// `lost` has the heads of histories that the old cluster had lost, oldest first. Their refs become conflicts, unless
-    /// a later one contains them. Returns the number of these conflicts.
+    /// a later one contains them.
     #[boxed]
     pub async fn restore(
         &self,
         name: &RepositoryName,
         head: BlobId,
         lost: &[BlobId],
-    ) -> Result<usize, RepositoryError> {
+    ) -> Result<(), RepositoryError> {
         self.primary.heads.check_may_be_primary()?;
         let state = self.entries(name, head).await?;
         let repository = self.primary.registry.get_or_insert(name);
@@ -156,14 +156,13 @@ impl Backups {
         let mut before = self.objects.install(&repository, state.snapshot.clone()).await?.refs();
         // Only the refs of the first snapshot may be replaced without a conflict.
         let mut baseline = before.clone();
-        let mut conflicts = 0;
         for head in lost {
             let other = self.entries(name, *head).await?;
             self.objects.install(&repository, other.snapshot.clone()).await?;
-            conflicts += self.set_refs(&git, &other, &before, std::mem::take(&mut baseline)).await?;
+            self.set_refs(&git, &other, &before, std::mem::take(&mut baseline)).await?;
             before = other.refs();
         }
-        conflicts += self.set_refs(&git, &state, &before, baseline).await?;
+        self.set_refs(&git, &state, &before, baseline).await?;
         let mut rules = velo_git::Rules::of(&state.refs());
         rules.disown();
         let Update { mut zones, acknowledgement, .. } = state.head().update.clone();
@@ -174,7 +173,6 @@ impl Backups {
             zones.clear();
         }
         self.primary.add_repository(name, zones, acknowledgement, rules).await?;
-        std::fs::remove_dir(marker)?;
-        Ok(conflicts)
+        Ok(std::fs::remove_dir(marker)?)
     }
 }

@@ -15,9 +15,9 @@ fn take_over(node: &Node) {
     prune(node);
 }
 
-#[test]
-fn a_restored_repository_has_the_pushes_that_the_old_cluster_had_lost() {
-    let site = Site::new();
+/// Returns a cluster that has lost a push to `code`, and has saved another. Also returns the tips of the cluster's branches,
+/// and the lost ones.
+fn lose_a_push(site: &Site) -> (Cluster, [BTreeSet<String>; 2]) {
     let mut cluster = site.cluster(1);
     let node = &mut cluster.nodes[0];
     let mut author = Author::new(&site.path("author.git"), 1);
@@ -47,6 +47,13 @@ fn a_restored_repository_has_the_pushes_that_the_old_cluster_had_lost() {
     author.write("again", 1);
     push(node, &["main", "again"]);
     wait_until("both histories are saved", || status(node, "repositories/code")["diverged"][0].is_object());
+    (cluster, [BTreeSet::from([tip("main"), tip("again")]), lost])
+}
+
+#[test]
+fn a_restored_repository_has_the_pushes_that_the_old_cluster_had_lost() {
+    let site = Site::new();
+    let (cluster, [own, lost]) = lose_a_push(&site);
     drop(cluster);
 
     let new = site.cluster(1);
@@ -58,9 +65,39 @@ fn a_restored_repository_has_the_pushes_that_the_old_cluster_had_lost() {
         let tips = git(&site.path("clone.git"), &["for-each-ref", "--format=%(objectname)", prefix]);
         BTreeSet::from_iter(tips.lines().map(str::to_owned))
     };
-    assert_eq!(tips("refs/heads/"), BTreeSet::from([tip("main"), tip("again")]));
+    assert_eq!(tips("refs/heads/"), own);
     assert_eq!(tips("refs/velo/conflict/"), lost);
     assert!(node.ok(&["repo", "status", "code"]).contains("refs/velo/conflict/restored/heads/topic"));
+}
+
+#[test]
+fn damage_to_lost_pushes_and_their_release_are_reported() {
+    let site = Site::new();
+    let (cluster, _) = lose_a_push(&site);
+    let old = &cluster.nodes[0];
+    let head = status(old, "repositories/code")["diverged"][0]["id"].as_str().expect("an id").to_owned();
+    let digits = &head[head.len() - 40..];
+    let objects = site.files().into_iter().filter(|path| text(path).ends_with(digits));
+    assert!(objects.map(|path| fs::remove_file(path).expect("an object")).count() > 0);
+
+    let new = site.cluster(1);
+    let node = &new.nodes[0];
+    for arguments in [&["backup", "restore", "--dry-run"][..], &["backup", "restore"]] {
+        let output = node.run(arguments);
+        assert!(
+            !output.status.success() && format!("{output:?}").contains("of the lost pushes"),
+            "{output:?}"
+        );
+    }
+    node.ok(&["repo", "status", "code"]);
+
+    assert_eq!(old.run(&["backup", "verify"]).status.code(), Some(5));
+    assert_eq!(status(old, "repositories/code")["state"], "damaged");
+    let warns = |node: &Node, arguments: &[&str]| {
+        String::from_utf8_lossy(&node.run(arguments).stderr).contains("that only the backup has")
+    };
+    assert!(warns(old, &["repo", "purge", "code"]) && warns(old, &["repo", "rm", "code"]));
+    assert!(!warns(node, &["repo", "rm", "code"]));
 }
 
 #[test]

@@ -10,12 +10,15 @@ use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_context::output;
 use velo_context::progress::Progress;
+use velo_git::RepositoryName;
 use velo_peers::refs::{REPOSITORIES, RefName};
 
 use crate::command::du::Success;
 
 /// The pause after an attempt has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The time for which a command that releases a backup waits for its listing.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn load(
     control: &Control,
@@ -145,15 +148,34 @@ fn row(name: &BackupName) -> Vec<String> {
     ]
 }
 
-/// Like [`load_some`], but does not wait for all retries of the node.
-fn load_within(control: &Control, names: Option<&str>, timeout: Duration) -> anyhow::Result<BackupView> {
+/// Warns if the backup has pushes that the cluster has lost, before a command releases them. Returns whether it has any.
+pub fn warn_of_lost_pushes(node: &Node, control: &Control, repository: &RepositoryName) -> bool {
+    let Some(view) = load_within(control, Some(&format!("{REPOSITORIES}{repository}")), CHECK_TIMEOUT) else {
+        node.output.warn("the origin does not answer, so it may have pushes that this cluster has lost");
+        return false;
+    };
+    let is_ahead = |name: &BackupName| name.saved.first().map(|saved| saved.version) > name.version;
+    let has_lost =
+        view.is_ok_and(|view| view.names.iter().any(|name| is_ahead(name) || !name.diverged.is_empty()));
+    if has_lost {
+        node.output.warn(format!(
+            "this also releases the pushes to `{repository}` that only the backup has: to keep them, first restore it into another cluster"
+        ));
+    }
+    has_lost
+}
+
+/// Like [`load_some`], but does not wait for all retries of the node. Returns `None` after the timeout.
+fn load_within(
+    control: &Control,
+    names: Option<&str>,
+    timeout: Duration,
+) -> Option<anyhow::Result<BackupView>> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let control = control.clone();
     let names = names.map(str::to_owned);
     std::thread::spawn(move || _ = sender.send(load_some(&control, names.as_deref(), None)));
-    receiver.recv_timeout(timeout.max(RETRY_PAUSE)).map_err(|_| {
-        Failure::unreachable("the origin has not listed the backup in time: see `velo backup status`")
-    })?
+    receiver.recv_timeout(timeout.max(RETRY_PAUSE)).ok()
 }
 
 pub(super) fn wait(
@@ -165,7 +187,10 @@ pub(super) fn wait(
     let names = match names.filter(|name| name.parse::<RefName>().is_ok()) {
         Some(name) => vec![name.to_owned()],
         None => {
-            let all = load_within(control, names, timeout)?.names.into_iter();
+            let view = load_within(control, names, timeout).ok_or_else(|| {
+                Failure::unreachable("the origin has not listed the backup in time: see `velo backup status`")
+            })??;
+            let all = view.names.into_iter();
             all.filter(|name| name.version.is_some() && name.state != BackupState::Outdated)
                 .map(|name| name.name)
                 .collect()

@@ -7,6 +7,7 @@ use velo_context::node::Node;
 use velo_context::output;
 use velo_git::RepositoryName;
 
+use crate::command::backup::warn_of_lost_pushes;
 use crate::prompt;
 
 /// Maximum number of the refs of one update in the table.
@@ -88,6 +89,7 @@ fn purge(node: &Node, name: &RepositoryName, is_confirmed: bool) -> anyhow::Resu
     for conflict in node.control()?.send(routes::GetRepository::request(name.as_str()))?.conflicts {
         node.output.warn(format!("{conflict} keeps its commits: delete it first if they must go"));
     }
+    warn_of_lost_pushes(node, &node.control()?, name);
     node.output.note("The purge also erases the Git LFS files of pushes that have not arrived yet.");
     if !is_confirmed && !prompt::has_terminal() {
         return Err(Failure::usage("a purge cannot be undone: add --yes"));
