@@ -154,6 +154,12 @@ impl Writes {
         self.layers.iter().try_for_each(save)
     }
 
+    /// Returns whether the tenant has left something in `/dev/shm`, which is not saved.
+    pub fn has_shared_memory(&self) -> bool {
+        fs::read_dir(format!("/proc/self/fd/{}/shm", self.scratch.as_raw_fd()))
+            .is_ok_and(|mut entries| entries.next().is_some())
+    }
+
     fn save_layer(&self, layer: &Layer, dir: &Path, base: Option<&String>) -> Result<()> {
         let upper = PathBuf::from(format!("/proc/self/fd/{}/{}", self.scratch.as_raw_fd(), layer.upper));
         let entries = walk(&upper, |path| !self.generated.contains(&layer.dest.join(path)))?;

@@ -19,10 +19,11 @@ fn another_node_continues_from_the_saved_writes() {
     random_file(&model.join("weights"), 1, 3 << 20);
     cluster.nodes[0].ok(&["put", text(&model), "--name", "model"]);
     let script = "echo more >> kept; rm -r gone folder /model/gone; mkdir folder; ln -s ../kept folder/link
-                  echo state > /tmp/state; cmp /model/kept /model/folder/old; pwd; exit 3";
+                  echo state | tee /tmp/state > /dev/shm/state; cmp /model/kept /model/folder/old; pwd; exit 3";
     let options = ["--env", text(&first), "--at", "/src", "--mount", "model:/model", "--save", "job"];
     let output = run(&cluster, &options, script).output().unwrap();
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(3), &b"/src\n"[..]), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("/dev/shm are not saved"), "{output:?}");
     assert_eq!(stdout(&mut shell(&first, "cat gone kept")), "original\noriginal");
     if Path::new("/dev/fuse").exists() {
         assert_eq!(

@@ -202,6 +202,9 @@ pub(super) fn save(
     let put = RefPut::of(summary.id);
     let view = node.control()?.send_long(routes::SetRef::request(name.as_str(), &put))?;
     drop(progress);
+    if writes.has_shared_memory() {
+        node.output.warn("the files in /dev/shm are not saved: write them to /tmp to keep them");
+    }
     node.output.note(format!(
         "Saved {} of writes as {name} (version {}).",
         output::bytes(summary.bytes),
