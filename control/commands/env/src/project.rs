@@ -157,7 +157,7 @@ impl<'a> Project<'a> {
         let check = || resolver::check(pool, &pool.likely_trees(&source_blake3), options);
         let (checked, ecosystem) = parallel::join(check, || -> Result<Box<dyn Ecosystem>> {
             Ok(match npm::SOURCES.contains(&source) {
-                true => Box::new(Npm::new(place, source, text, options, pool)?),
+                true => Box::new(Npm::new(place, source, text, options, pool, self.cluster)?),
                 false => Box::new(Python::new(place, (source, &text), options, pool.scratch()?, is_sync)?),
             })
         });

@@ -59,6 +59,25 @@ fn node_modules_equals_that_of_npm() {
         assert_eq!(run(&second, "cat prepared node_modules/*/output"), "plain\nchanged\nbuilt");
     }
 
+    let rebuild = |script: &str| {
+        write_package(&first.join("package"), "native", json!({ "scripts": { "install": script } }));
+        run(
+            &first,
+            "tar czf native.tgz package; rm -r package-lock.json node_modules; npm install --no-audit --ignore-scripts",
+        );
+        let output = sync(0, &first).arg("--share-builds").output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(
+        !rebuild("mkdir -p $HOME/.cache/node-gyp; touch $HOME/.cache/node-gyp/header")
+            .contains("no host gets")
+    );
+    assert!(
+        rebuild("mkdir $HOME/.cache; touch $HOME/.cache/browser")
+            .contains("~/.cache/browser, which no host gets")
+    );
+
     run(&second, "sed -i 's/sha512-....../sha512-AAAAAA/' package-lock.json");
     assert_fails(&mut sync(1, &second), "EINTEGRITY");
 }

@@ -23,6 +23,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::cluster::Cluster;
 use crate::ecosystem::{Ecosystem, Unshared};
 use crate::layout::{Existing, Layout, Written};
 use crate::lockfile::Inputs;
@@ -69,6 +70,7 @@ pub struct Npm<'a> {
     /// The user's directory, which scripts get as `INIT_CWD`.
     start: &'a Path,
     options: &'a Options,
+    cluster: &'a dyn Cluster,
     lock_text: String,
     lock: Lock,
     manifests: Manifests,
@@ -86,6 +88,7 @@ impl<'a> Npm<'a> {
         lock_text: String,
         options: &'a Options,
         pool: &Pool,
+        cluster: &'a dyn Cluster,
     ) -> Result<Self> {
         let project = &place.root;
         let parse = || {
@@ -109,6 +112,7 @@ impl<'a> Npm<'a> {
             project,
             start: &place.start,
             options,
+            cluster,
             lock_text,
             lock,
             manifests,
@@ -163,6 +167,12 @@ impl<'a> Npm<'a> {
                 };
                 stage.install(&self.lock_text, npm(self.project, "ci", self.options), is_musl)?;
                 let built = stage.split(builds, &|path| self.is_build(path))?;
+                if let Some(path) = stage.find_home_file() {
+                    self.cluster.note(&format!(
+                        "warning: an install script has written ~/{}, which no host gets: sync without --share-builds if the project needs it",
+                        path.display()
+                    ));
+                }
                 self.built.get_or_init(|| built)
             }
         };

@@ -17,6 +17,8 @@ use crate::{build_inputs, parallel, tool};
 
 const MODULES: &str = "node_modules";
 const NPMRC: &str = ".npmrc";
+/// The folders of a home directory that only npm and node-gyp use.
+const TOOL_CACHES: [&str; 3] = [".npm", ".node-gyp", ".cache/node-gyp"];
 
 /// The treatment of the packages that the lock file does not determine.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,6 +40,28 @@ pub struct Stage<'a> {
 impl Stage<'_> {
     fn root(&self) -> PathBuf {
         self.dir.join("project")
+    }
+
+    fn home(&self) -> PathBuf {
+        self.dir.join("home")
+    }
+
+    /// Returns a file that the scripts have left in their home directory, relative to it. It becomes part of no tree.
+    pub fn find_home_file(&self) -> Option<PathBuf> {
+        let home = self.home();
+        let mut folders = vec![PathBuf::new()];
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(home.join(&folder)).into_iter().flatten().flatten() {
+                let path = folder.join(entry.file_name());
+                if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                    return Some(path);
+                }
+                if !TOOL_CACHES.iter().any(|cache| path == Path::new(cache)) {
+                    folders.push(path);
+                }
+            }
+        }
+        None
     }
 
     /// Unpacks the packages with the user's settings. `clean_install` starts in the project, where a version manager
@@ -69,7 +93,7 @@ impl Stage<'_> {
     /// Runs the install scripts without the user's settings, caches and home directory.
     fn run_scripts(&self) -> Result<()> {
         let root = self.root();
-        let home = self.dir.join("home");
+        let home = self.home();
         let _ = fs::remove_file(root.join(NPMRC));
         // Scripts that install hooks stop at this repository.
         [home.clone()]
