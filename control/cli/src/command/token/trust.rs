@@ -103,6 +103,7 @@ impl TrustJobs {
             keys_url: self.keys_url,
             certificates: self.ca_file.map(read_certificates).transpose()?,
         };
+        let has_ca = trust.certificates.is_some();
         let branch = ambiguous_branch(&trust).cloned();
         let JobRights { observe, read, write } = self.rights;
         let request = AccessTokenRequest {
@@ -113,6 +114,9 @@ impl TrustJobs {
             trust: Some(trust),
         };
         let view = node.control()?.send(routes::CreateToken::request(&request))?.view;
+        if has_ca && view.trust.as_ref().is_some_and(|trust| trust.certificates.is_none()) {
+            node.output.warn("the issuer could not be reached with --ca-file, so this entry trusts the system's authorities instead");
+        }
         if let Some(branch) = branch {
             node.output.warn(format!(
                 "GitLab also sends `ref={branch}` for a tag of that name: use ref=refs/heads/{branch}"
