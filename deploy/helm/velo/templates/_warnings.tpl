@@ -41,6 +41,13 @@ WARNING: without a priority, a workload can preempt the node that must serve its
 WARNING: the pods of the team {{ . }} can join as members, which can read and change the content of all teams. Remove it from token.namespaces.
 {{- end }}
 {{- end }}
+{{- if and .Values.teams (not (contains "VELO_HTTP_ANONYMOUS" (toJson .Values))) }}
+{{- range $name, $exposed := dict "git" "all repositories" "hub" "what the node's HF_TOKEN can read" }}
+{{- if (index $.Values.endpoints $name).enabled }}
+WARNING: endpoints.{{ $name }} admits callers without a token, so every team can read {{ $exposed }}. Turn it off if the teams may not share that.
+{{- end }}
+{{- end }}
+{{- end }}
 {{- if regexMatch "@[a-z0-9]+:" (toString .Values.image.repository) }}
 WARNING: image.repository contains a digest, so no pod can start. Move it to image.digest.
 {{- end }}
