@@ -196,7 +196,7 @@ impl Repo {
                         format!("Velo no longer follows {}, and deletes its copies.", view.settings.url)
                     });
                 }
-                if warn_of_lost_pushes(node, &node.control()?, &name)
+                if warn_of_lost_pushes(node, &node.control()?, &name)?
                     && prompt::has_terminal()
                     && !prompt::confirm(&format!("Remove `{name}` anyway?"))?
                 {

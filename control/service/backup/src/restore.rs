@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use velo_api::RestoredName;
-use velo_object::{Failure, FailureCode, SizedBlob};
+use velo_object::{BlobId, Failure, FailureCode, SizedBlob};
 use velo_peers::refs::{Change, RefName};
 use velo_peers::repository::RepositoryName;
 use velo_peers::retention::NamePattern;
@@ -84,14 +84,9 @@ impl Restore<'_> {
             .ok_or_else(|| Failure::new(FailureCode::NotFound, "the backup has no version of it"))?;
         let current = versions::current(&context.core, name);
         if let Some(repository) = RepositoryName::from_log_name(name) {
-            report.warnings.extend(diverged.iter().map(|entry| {
-                format!(
-                    "{} has pushes that its cluster had lost: a restore that creates the repository keeps them as conflicts",
-                    entry.label()
-                )
-            }));
+            let lost = self.lost_pushes(&diverged, report).await;
             if current.is_none_or(|current| current.id.is_none()) {
-                self.repository(&repository, newest, &diverged, report).await?;
+                self.repository(&repository, newest, &lost, report).await?;
             }
             return Ok(());
         }
@@ -159,28 +154,16 @@ impl Restore<'_> {
         &self,
         repository: &RepositoryName,
         newest: &Entry,
-        diverged: &[&Entry],
+        lost: &[BlobId],
         report: &mut RestoredName,
     ) -> Result<(), Failure> {
         let context = self.context;
         report
             .warnings
             .extend(newest.has(DAMAGED).then(|| format!("the backup of {} is damaged", newest.label())));
-        // Damage to a lost history must not hold up the rest.
-        let mut lost = Vec::new();
-        for version in self.inspect(diverged.iter().rev().copied(), &mut report.warnings).await? {
-            if self.is_readable(&version).await? {
-                lost.push(version.entry.id.blob);
-            } else {
-                report.error = Some(format!(
-                    "the origin lacks intact objects of the lost pushes in {}: copy them back, and restore into another cluster",
-                    version.entry.label()
-                ));
-            }
-        }
         if !self.dry_run {
             self.fetch(&context.manifest.record(newest).await?).await?;
-            context.repositories.backups.restore(repository, newest.id.blob, &lost).await?;
+            context.repositories.backups.restore(repository, newest.id.blob, lost).await?;
         }
         report.versions = 1;
         Ok(())
@@ -192,20 +175,36 @@ impl Restore<'_> {
         for_all(Vec::from_iter(record.blobs()), |blob| objects::fetch(context, blob)).await.map(drop)
     }
 
-    /// Returns whether the origin has a version. Unless this is a dry run, its objects are then in the store.
-    async fn is_readable(&self, version: &Inspected) -> Result<bool, Failure> {
-        let Some(record) = version.record.as_ref().filter(|_| !version.lacks_objects) else {
-            return Ok(false);
-        };
-        if self.dry_run {
-            return Ok(true);
-        }
-        match self.fetch(record).await {
-            Err(failure) if matches!(failure.code, FailureCode::NotFound | FailureCode::Mismatch) => {
-                Ok(false)
+    /// Returns the heads of the lost histories of a repository that can be read, oldest first. The others are reported,
+    /// because they must not hold up the cluster's own history.
+    async fn lost_pushes(&self, diverged: &[&Entry], report: &mut RestoredName) -> Vec<BlobId> {
+        let mut heads = Vec::new();
+        for entry in diverged.iter().rev() {
+            let label = entry.label();
+            match self.read(entry, &mut report.warnings).await {
+                Ok(()) => {
+                    heads.push(entry.id.blob);
+                    report.warnings.push(format!(
+                        "{label} has pushes that its cluster had lost: a restore that creates the repository keeps them as conflicts"
+                    ));
+                }
+                Err(failure) => {
+                    tracing::warn!(version = label, %failure, "a lost history cannot be read");
+                    report.error = Some(format!(
+                        "some objects of the lost pushes in {label} cannot be read: copy them back to the origin, and restore into another cluster"
+                    ));
+                }
             }
-            fetched => fetched.map(|()| true),
         }
+        heads
+    }
+
+    /// Fails unless the origin has a version. Its objects are then in the store, except in a dry run.
+    async fn read(&self, entry: &Entry, warnings: &mut Vec<String>) -> Result<(), Failure> {
+        let version = self.inspect(std::iter::once(entry), warnings).await?.pop();
+        let record = version.filter(|version| !version.lacks_objects).and_then(|version| version.record);
+        let record = record.ok_or_else(|| Failure::new(FailureCode::NotFound, "the origin lacks objects"))?;
+        if self.dry_run { Ok(()) } else { self.fetch(&record).await }
     }
 
     /// Reads the records, and asks the origin for each of their objects. A mark shows only what was there once.

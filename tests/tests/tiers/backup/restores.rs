@@ -80,6 +80,12 @@ fn damage_to_lost_pushes_and_their_release_are_reported() {
     let objects = site.files().into_iter().filter(|path| text(path).ends_with(digits));
     assert!(objects.map(|path| fs::remove_file(path).expect("an object")).count() > 0);
 
+    assert_eq!(old.run(&["backup", "verify"]).status.code(), Some(5));
+    assert_eq!(status(old, "repositories/code")["state"], "damaged");
+    let records =
+        site.files().into_iter().filter(|path| text(path).contains(digits) && text(path).ends_with(".json"));
+    assert!(records.map(|path| fs::remove_file(path).expect("a record")).count() > 0);
+
     let new = site.cluster(1);
     let node = &new.nodes[0];
     for arguments in [&["backup", "restore", "--dry-run"][..], &["backup", "restore"]] {
@@ -91,11 +97,13 @@ fn damage_to_lost_pushes_and_their_release_are_reported() {
     }
     node.ok(&["repo", "status", "code"]);
 
-    assert_eq!(old.run(&["backup", "verify"]).status.code(), Some(5));
-    assert_eq!(status(old, "repositories/code")["state"], "damaged");
     let warns = |node: &Node, arguments: &[&str]| {
         String::from_utf8_lossy(&node.run(arguments).stderr).contains("that only the backup has")
     };
+    fs::rename(site.path("origin"), site.path("away")).expect("a folder");
+    let output = old.run(&["repo", "purge", "code"]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the backup cannot be read"), "{output:?}");
+    fs::rename(site.path("away"), site.path("origin")).expect("a folder");
     assert!(warns(old, &["repo", "purge", "code"]) && warns(old, &["repo", "rm", "code"]));
     assert!(!warns(node, &["repo", "rm", "code"]));
 }

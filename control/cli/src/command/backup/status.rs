@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use velo_api::{BackupCluster, BackupName, BackupQuery, BackupSave, BackupState, BackupView, routes};
 use velo_context::control::Control;
-use velo_context::exit::Failure;
+use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_context::output;
@@ -124,6 +124,9 @@ fn describe_diverged(view: &BackupName) -> Option<String> {
     let count = output::count(diverged.len() as u64, "version");
     let text = format!("the backup also has {count} of {name} that the cluster had lost");
     Some(match name.starts_with(REPOSITORIES) {
+        _ if view.state == BackupState::Damaged => {
+            format!("{text}: `velo backup verify` shows whether these are the damaged ones")
+        }
         true => format!("{text}: `velo backup restore` in another cluster brings them back as conflicts"),
         false => format!("{text}: `velo ref set {name} {id}` takes the last, and --json lists all"),
     })
@@ -148,21 +151,31 @@ fn row(name: &BackupName) -> Vec<String> {
     ]
 }
 
-/// Warns if the backup has pushes that the cluster has lost, before a command releases them. Returns whether it has any.
-pub fn warn_of_lost_pushes(node: &Node, control: &Control, repository: &RepositoryName) -> bool {
-    let Some(view) = load_within(control, Some(&format!("{REPOSITORIES}{repository}")), CHECK_TIMEOUT) else {
-        node.output.warn("the origin does not answer, so it may have pushes that this cluster has lost");
-        return false;
-    };
-    let is_ahead = |name: &BackupName| name.saved.first().map(|saved| saved.version) > name.version;
-    let has_lost =
-        view.is_ok_and(|view| view.names.iter().any(|name| is_ahead(name) || !name.diverged.is_empty()));
-    if has_lost {
-        node.output.warn(format!(
-            "this also releases the pushes to `{repository}` that only the backup has: to keep them, first restore it into another cluster"
-        ));
+/// Warns if the backup may have pushes that the cluster has lost, before a command releases them. Returns whether it has
+/// warned.
+pub fn warn_of_lost_pushes(
+    node: &Node,
+    control: &Control,
+    repository: &RepositoryName,
+) -> anyhow::Result<bool> {
+    if !control.send(routes::GetStatus::request())?.origin {
+        return Ok(false);
     }
-    has_lost
+    let has_lost = |name: &BackupName| {
+        name.saved.first().map(|saved| saved.version) > name.version || !name.diverged.is_empty()
+    };
+    let warning = match load_within(control, Some(&format!("{REPOSITORIES}{repository}")), CHECK_TIMEOUT) {
+        Some(Ok(view)) if !view.names.iter().any(has_lost) => return Ok(false),
+        Some(Err(error)) if exit::status(&error) == exit::NOT_FOUND => return Ok(false),
+        Some(Ok(_)) => format!(
+            "this also releases the pushes to `{repository}` that only the backup has: to keep them, first restore it into another cluster"
+        ),
+        Some(Err(_)) | None => format!(
+            "the backup cannot be read, and this releases any pushes to `{repository}` that only it has: see `velo backup status`"
+        ),
+    };
+    node.output.warn(warning);
+    Ok(true)
 }
 
 /// Like [`load_some`], but does not wait for all retries of the node. Returns `None` after the timeout.

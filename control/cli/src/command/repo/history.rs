@@ -89,7 +89,7 @@ fn purge(node: &Node, name: &RepositoryName, is_confirmed: bool) -> anyhow::Resu
     for conflict in node.control()?.send(routes::GetRepository::request(name.as_str()))?.conflicts {
         node.output.warn(format!("{conflict} keeps its commits: delete it first if they must go"));
     }
-    warn_of_lost_pushes(node, &node.control()?, name);
+    warn_of_lost_pushes(node, &node.control()?, name)?;
     node.output.note("The purge also erases the Git LFS files of pushes that have not arrived yet.");
     if !is_confirmed && !prompt::has_terminal() {
         return Err(Failure::usage("a purge cannot be undone: add --yes"));
