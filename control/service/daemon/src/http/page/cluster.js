@@ -81,7 +81,7 @@ function showTotals() {
   showTile("cluster-store", bytes(stored), "cluster-free", `${bytes(total(nodes, "store_free_bytes"))} free`);
 
   const rates = throughput.at(-1)?.rates ?? {};
-  const sources = Object.entries(rates).filter(([, value]) => value).map(([source, value]) => `${Math.round((100 * value) / sum(rates))} % ${source}`);
+  const sources = Object.entries(rates).filter(([, value]) => value).map(([source, value]) => `${Math.round((100 * value) / sum(rates))} % ${sourceName(source)}`);
   showTile("cluster-rate", `${bytes(sum(rates))}/s`, "cluster-sources", sources.join(", ") || "no transfer");
 }
 

@@ -53,6 +53,8 @@ function seconds(count) {
 const many = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 const sum = (rates) => Object.values(rates).reduce((all, rate) => all + rate, 0);
 const receivedIn = ({ received, cache, origin }) => ({ ...received, ...(cache && { cache }), ...(origin && { origin }) });
+// The key `origin` counts all servers and buckets.
+const sourceName = (key) => (key === "origin" ? "servers" : key);
 const clock = (ms) => new Date(ms).toLocaleTimeString();
 
 // ---- DOM updates: only changed nodes are written, which keeps the layout stable
@@ -309,7 +311,7 @@ function chart(figure, samples, rates) {
   }
   const legend = make("ul", { className: "legend" }, ...kinds.map((kind) => {
     const all = samples.filter((sample) => sample.at_ms >= until - minutes * 60000).map((sample) => rates(sample)[kind] ?? 0);
-    return make("li", {}, make("i", { className: kind }), `${kind}, peak ${bytes(Math.max(...all))}/s`);
+    return make("li", {}, make("i", { className: kind }), `${sourceName(kind)}, peak ${bytes(Math.max(...all))}/s`);
   }));
   if (!kinds.length) legend.append(make("li", { className: "quiet" }, "no traffic in this period"));
   figure.replaceChildren(figure.firstElementChild, picture, legend);
