@@ -171,6 +171,8 @@ pub enum RepositoryRequest {
     Restore(RepositoryName, BlobId),
     /// Queries the hooks in which the callee's copy differs from the log.
     DifferingHooks(RepositoryName),
+    /// Requests that the primary log the pushes that have succeeded.
+    LogPushes(RepositoryName),
 }
 
 /// The response to a [`RepositoryRequest`].

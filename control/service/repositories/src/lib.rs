@@ -453,6 +453,15 @@ impl Repositories {
         lfs::warning(self.registry.find(name)?.git.clone()).await
     }
 
+    /// Makes the log contain the pushes that have succeeded, and this node know its head.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] if the primary cannot log them, or does not respond although it is up.
+    #[boxed]
+    pub async fn log_pushes(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        self.pushes.log_on_primary(name).await
+    }
+
     /// Handles a request of another node.
     #[boxed]
     pub async fn handle_request(&self, from: NodeId, request: RepositoryRequest) -> RepositoryResponse {
@@ -492,6 +501,9 @@ impl Repositories {
             RepositoryRequest::DifferingHooks(name) => {
                 let hooks = self.survey.differing_hooks(&name, self.node).await;
                 hooks.map(RepositoryResponse::Hooks).ok_or(RepositoryError::NoLocalCopy(name))
+            }
+            RepositoryRequest::LogPushes(name) => {
+                self.pushes.log_here(&name).await.map(RepositoryResponse::Head)
             }
             RepositoryRequest::WaitForUpdate(name, update) => {
                 self.acknowledgements.acknowledge(from, &name, None, update).await

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use velo_git::{Acknowledgement, Oid, RefChange, RepositoryName};
-use velo_object::{Failure, NodeId};
+use velo_object::{BlobId, Failure, NodeId};
 use velo_order::Order as _;
-use velo_peers::payloads::RepositoryRequest;
+use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::acknowledgement::Acknowledgements;
 use super::client::{Client, LOG_WRITE_TIMEOUT};
@@ -101,6 +101,45 @@ impl Pushes {
         }
     }
 
+    /// Returns the head after logging the pushes that have succeeded. Without `--ack`, Git does not wait for the log.
+    pub(super) async fn log_here(&self, name: &RepositoryName) -> Result<BlobId, RepositoryError> {
+        let has_pushes =
+            |repository: &Arc<LocalRepository>| !repository.intents.lock().committed().is_empty();
+        if let Some(repository) = self.registry.find(name).filter(has_pushes) {
+            self.primary.log_changes(&repository, false).await?;
+        }
+        Ok(self.heads.get(name)?.id)
+    }
+
+    /// Like [`Self::log_here`], on the primary. Does nothing if that is down, or runs release 0.17.0.
+    pub(super) async fn log_on_primary(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        let primary = self.heads.get(name)?.primary;
+        if primary == self.node {
+            return self.log_here(name).await.map(drop);
+        }
+        if !self.heads.is_up(primary) || !self.heads.shares_rules(primary) {
+            return Ok(());
+        }
+        match self.ask_primary(name, primary, RepositoryRequest::LogPushes(name.clone())).await? {
+            RepositoryResponse::Head(last) => self.heads.wait_for(name, last, primary).await,
+            _ => Err(RepositoryError::Refused("the primary has sent an unexpected response".to_owned())),
+        }
+    }
+
+    async fn ask_primary(
+        &self,
+        name: &RepositoryName,
+        primary: NodeId,
+        request: RepositoryRequest,
+    ) -> Result<RepositoryResponse, RepositoryError> {
+        let missing = |failure: Failure| RepositoryError::Missing {
+            name: name.clone(),
+            what: "the confirmation of the primary".to_owned(),
+            reason: failure.message,
+        };
+        self.client.request(primary, request, LOG_WRITE_TIMEOUT).await.map_err(missing)
+    }
+
     /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
     pub(super) async fn set_acknowledgement(
         &self,
@@ -110,13 +149,7 @@ impl Pushes {
         let head = self.heads.get(name)?;
         if head.primary != self.node {
             let request = RepositoryRequest::SetAcknowledgement(name.clone(), level);
-            let response = self.client.request(head.primary, request, LOG_WRITE_TIMEOUT).await;
-            let missing = |failure: Failure| RepositoryError::Missing {
-                name: name.clone(),
-                what: "the confirmation of the primary".to_owned(),
-                reason: failure.message,
-            };
-            return response.map(drop).map_err(missing);
+            return self.ask_primary(name, head.primary, request).await.map(drop);
         }
         let repository = self.registry.get_or_insert(name);
         let _term =

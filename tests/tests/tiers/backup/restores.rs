@@ -51,6 +51,31 @@ fn lose_a_push(site: &Site) -> (Cluster, [BTreeSet<String>; 2]) {
 }
 
 #[test]
+fn a_wait_on_any_node_includes_the_push_before_it() {
+    let site = Site::new();
+    let cluster = site.cluster(2);
+    let mut author = Author::new(&site.path("author.git"), 1);
+    let primary = site.path("code.git");
+    author.write("main", 1);
+    git(author.dir(), &["clone", "--quiet", "--bare", "--no-hardlinks", ".", text(&primary)]);
+    cluster.nodes[0].ok(&["backup", "add", "*"]);
+    cluster.nodes[0].ok(&["repo", "add", text(&primary), "--name", "code"]);
+    wait_until("both know the repository", || {
+        cluster.nodes[1].run(&["repo", "status", "code"]).status.success()
+    });
+    let wait =
+        |node: &Node| node.json(&["backup", "wait", "repositories/code"])["saved"][0]["version"].as_u64();
+    let mut before = wait(&cluster.nodes[0]);
+    for node in cluster.nodes.iter().cycle().take(6) {
+        author.write("main", 20);
+        git(author.dir(), &["push", "--quiet", text(&primary), "main"]);
+        let saved = wait(node);
+        assert!(saved > before, "{saved:?} after {before:?}");
+        before = saved;
+    }
+}
+
+#[test]
 fn a_restored_repository_has_the_pushes_that_the_old_cluster_had_lost() {
     let site = Site::new();
     let (cluster, [own, lost]) = lose_a_push(&site);

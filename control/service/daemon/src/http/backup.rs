@@ -12,6 +12,7 @@ use velo_object::Failure;
 use velo_peers::access::Right;
 use velo_peers::backup::BackupPolicy;
 use velo_peers::refs::{DELTAS, REPOSITORIES, RefName};
+use velo_peers::repository::RepositoryName;
 use velo_peers::retention::NamePattern;
 use velo_runtime::task::run_to_completion;
 
@@ -123,6 +124,9 @@ pub(super) async fn save(
     }
     if body.version.is_none() {
         app.services.uploads.publish(&name).await?;
+        if let Some(repository) = RepositoryName::from_log_name(&name) {
+            app.services.repositories.log_pushes(&repository).await?;
+        }
     }
     let current = app.services.names.resolve_name(&name);
     let (_, current) = current
