@@ -332,7 +332,15 @@ fn a_purge_erases_in_the_origin_only_on_request() {
         site.put(node, name, seed);
     }
     node.ok(&["put", text(&site.model(2)), "--name", "b", "--origin"]);
-    node.ok(&["purge", "a", "--yes"]);
+    let warns = |flag: &str| {
+        let output = node.run(&["purge", "a", flag]);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains("has not listed the backup")
+    };
+    fs::rename(site.path("origin"), site.path("away")).expect("a folder");
+    assert!(warns("--dry-run"));
+    fs::rename(site.path("away"), site.path("origin")).expect("a folder");
+    assert!(!warns("--yes"));
     node.ok(&["purge", "b", "--yes", "--origin"]);
     assert_eq!([1, 2, 3].map(|seed| site.object(seed, "own").is_some()), [true, false, true]);
     wait_until("a restore no longer brings a purged name back", || saved_versions(node, "a").is_empty());

@@ -107,6 +107,12 @@ impl Purge {
                 output::name_list(Vec::from_iter(reply.unlisted.iter().map(output::id)).iter().map(String::as_str))
             ));
         }
+        if reply.backup_unread {
+            node.output.warn(
+                "the origin has not listed the backup, so old versions that only the backup knows may remain on the nodes: \
+                 repeat the purge when `velo backup status` works",
+            );
+        }
         let absent = reply.purge.nodes.iter().filter(|member| member.state == PurgeState::Unreachable);
         let names = output::name_list(absent.map(|member| member.name.as_str()));
         if !names.is_empty() && !self.wait_for_absent {

@@ -39,6 +39,9 @@ pub struct PurgeReply {
     /// Whether S3 clients have uploaded to the name. A node that is cut off can publish those objects in a new version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_uploads: bool,
+    /// Whether the backup could not be listed. The versions that only it knows may remain.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup_unread: bool,
     /// The result of `origin` in the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<crate::OriginRemoval>,

@@ -225,8 +225,11 @@ impl BackupService for Backups {
         entries.iter().map(|entry| (entry.name.clone(), entry.value())).collect()
     }
 
-    async fn content_of(&self, name: &RefName) -> Vec<ObjectId> {
-        look_up(&self.0, name).await.iter().flatten().map(|entry| entry.id).collect()
+    async fn content_of(&self, name: &RefName) -> Option<Vec<ObjectId>> {
+        if self.0.context().is_err() {
+            return Some(Vec::new());
+        }
+        tokio::time::timeout(LOOKUP_TIMEOUT, self.list_content(name)).await.ok()?.ok()
     }
 
     async fn saved_versions(&self, name: &RefName, with_released: bool) -> Option<Vec<Value>> {

@@ -27,8 +27,8 @@ pub trait BackupService: Send + Sync {
     async fn versions_with(&self, id: ObjectId) -> Vec<(RefName, Value)>;
 
     /// Returns all content that the backup lists under a name, including released, unfinished and diverged
-    /// versions. It is empty if the origin does not respond soon.
-    async fn content_of(&self, name: &RefName) -> Vec<ObjectId>;
+    /// versions. Returns `None` if this node has an origin that does not list them soon.
+    async fn content_of(&self, name: &RefName) -> Option<Vec<ObjectId>>;
 }
 
 /// The core's view of the backup.

@@ -170,6 +170,7 @@ async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
         in_origin: plan.in_origin,
         unlisted: versions.iter().filter(|id| plan.unlisted.contains(id)).map(ToString::to_string).collect(),
         has_uploads: plan.has_uploads(),
+        backup_unread: plan.is_backup_unread && !request.origin,
         purge: match request.dry_run {
             true => restrict(app, purges.preview(&plan).await),
             false => view(app, purges.start(plan).await.map_err(start_error)?).await?,

@@ -243,6 +243,7 @@ impl Purges {
             }
             OrderRequest::Remains(name) => {
                 let mut remains = search::remains(context, &name, None).await?;
+                remains.ids.extend(search::saved_content(context, &name).await.unwrap_or_default());
                 // This node adds the others when it gets the order.
                 remains.ids = remains.ids.into_iter().take(MAX_ROOTS + 1).collect();
                 remains.objects = remains.objects.into_iter().take(MAX_ROOTS).collect();

@@ -62,6 +62,8 @@ pub struct PurgePlan {
     pub in_origin: bool,
     /// The directories whose table was not found, so that nothing identifies their files.
     pub unlisted: BTreeSet<ObjectId>,
+    /// Whether this node could not list the backup of the name.
+    pub is_backup_unread: bool,
     /// The members that have answered all queries.
     heard: BTreeSet<NodeId>,
     /// The other members that may be running.
@@ -199,7 +201,9 @@ pub(super) async fn prepare(
     plan.order.target = match subject {
         PurgeSubject::Name(name, saved) => {
             remains = search::remains(context, &name, None).await?;
-            remains.ids.extend(saved);
+            let listed = search::saved_content(context, &name).await;
+            plan.is_backup_unread = listed.is_none();
+            remains.ids.extend(saved.into_iter().chain(listed.unwrap_or_default()));
             plan.gather(|node| remains_on(context, node, &name), |other| remains.merge(other)).await;
             if remains.ids.is_empty() && !remains.has_uploads {
                 return Err(Failure::new(FailureCode::NotFound, RefError::Absent(name.into())));

@@ -42,7 +42,16 @@ fn versions(history: &History, name: &RefName, is_selected: impl Fn(&ObjectId) -
     uses
 }
 
-/// Returns all content of a name, or only that before an order.
+/// Returns the content of a name that the backup lists, or `None` if that is unknown. The backup has versions that the
+/// record of the name has dropped or lost, and their readers leave cache.
+pub(super) async fn saved_content(context: &Context, name: &RefName) -> Option<Vec<ObjectId>> {
+    match context.history.backup.service() {
+        Some(backup) => backup.content_of(name).await,
+        None => Some(Vec::new()),
+    }
+}
+
+/// Returns all content of a name on this node, or only that before an order.
 pub(super) async fn remains(
     context: &Context,
     name: &RefName,
@@ -61,10 +70,6 @@ pub(super) async fn remains(
     let _ = context.history.update().await;
     let versions = versions(&context.history, name, |_| true);
     remains.ids.extend(versions.iter().map(|used| used.id));
-    // The backup has versions that the record of a name has dropped or lost, and their readers leave cache.
-    if let Some(backup) = context.history.backup.service().filter(|_| before.is_none()) {
-        remains.ids.extend(backup.content_of(name).await);
-    }
     for later in versions.iter().filter(|used| before.is_some_and(|order| !order.covers(used))) {
         remains.ids.remove(&later.id);
     }
