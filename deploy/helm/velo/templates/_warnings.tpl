@@ -44,7 +44,7 @@ WARNING: the pods of the team {{ . }} can join as members, which can read and ch
 {{- if and .Values.teams (not (contains "VELO_HTTP_ANONYMOUS" (toJson .Values))) }}
 {{- range $name, $exposed := dict "git" "all repositories" "hub" "what the node's HF_TOKEN can read" }}
 {{- if (index $.Values.endpoints $name).enabled }}
-WARNING: endpoints.{{ $name }} admits callers without a token, so every team can read {{ $exposed }}. Turn it off if the teams may not share that.
+WARNING: endpoints.{{ $name }} admits callers without a token, so every team can read {{ $exposed }}. Set VELO_HTTP_ANONYMOUS to "false" in env, or to "true" if the teams may share that.
 {{- end }}
 {{- end }}
 {{- end }}
