@@ -44,8 +44,6 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             let [sender, receiver] = run.transfers(&settings, &source, FILES)?;
             stage_rows(report, &format!("{name}, sender"), &sender);
             stage_rows(report, &format!("{name}, receiver"), &receiver);
-            let lock = median(receiver.iter().map(|costs| costs.write_lock_seconds_per_gb).collect());
-            report.info(&format!("{name}, one cached file, computed"), 8.0 / lock, "Gbit/s");
         }
     }
     remove(&source);
