@@ -133,9 +133,12 @@ fn tcp_takes_over_if_udp_only_trickles() {
 fn tcp_replaces_udp_where_the_network_limits_udp() {
     let description = "a network that limits the rate of UDP";
     let Some(link) = link_or_skip(9_000, description) else { return };
-    // Only UDP is assigned to the limited class.
+    // UDP gets the slow class. TCP has a limit too, because the comparison starts after five seconds of receiving:
+    // a transfer takes at least a second on every machine.
     let limit = format!(
-        "tc qdisc add dev {DEVICE} root handle 1: htb && tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 100mbit && \
+        "tc qdisc add dev {DEVICE} root handle 1: htb default 2 && \
+         tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 100mbit quantum 60000 && \
+         tc class add dev {DEVICE} parent 1: classid 1:2 htb rate 2gbit burst 1mb cburst 1mb quantum 60000 && \
          nft 'add table inet velo; add chain inet velo out {{ type filter hook output priority 0; }}; \
          add rule inet velo out udp sport 7442-7505 meta priority set 1:1'"
     );
