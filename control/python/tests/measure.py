@@ -37,6 +37,7 @@ TENSOR_BYTES = 32 << 20
 SHARD_TENSORS = 16
 CHANGED = 0.05
 STEP_CHANGED = 0.008
+FLUSH_TIMEOUT_S = 120
 
 Tensors = Dict[str, Any]
 
@@ -119,8 +120,11 @@ def cold(folder: Path, runs: int) -> None:
 
     def remove() -> None:
         shutil.rmtree(cache, ignore_errors=True)
-        left = velo.command.run(node, ["prune", "--all"])["left"]
-        assert not any(left.values()), f"this stays on the node: {left}"
+        # A load ends before the node has flushed its files, and these are in use until then.
+        deadline = time.monotonic() + FLUSH_TIMEOUT_S
+        while any((left := velo.command.run(node, ["prune", "--all"])["left"]).values()):
+            assert time.monotonic() < deadline, f"this stays on the node: {left}"
+            time.sleep(0.2)
         # Keep the writeback of the previous run out of this measurement.
         os.sync()
 
