@@ -35,20 +35,45 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["image", "disk", "snapshot"], &["vm"]),
 ];
 
-/// Adds a suggestion to the error if the unknown subcommand is a known synonym.
-pub fn with_suggestion(mut error: clap::Error, arguments: impl Iterator<Item = OsString>) -> clap::Error {
-    if error.kind() != ErrorKind::InvalidSubcommand {
-        return error;
+/// Suggests the subcommand that a synonym means, and keeps internal flags out of the suggestions.
+pub fn with_suggestion(error: clap::Error, arguments: impl Iterator<Item = OsString>) -> clap::Error {
+    match error.kind() {
+        ErrorKind::InvalidSubcommand => suggest_subcommand(error, arguments),
+        ErrorKind::UnknownArgument => suggest_public_flag(error, arguments),
+        _ => error,
     }
-    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
-        return error;
-    };
+}
+
+/// Returns the command that the arguments before `word` name.
+fn command_before(word: &str, arguments: impl Iterator<Item = OsString>) -> clap::Command {
     let mut command = crate::Cli::command();
-    for argument in arguments.take_while(|argument| *argument != *word) {
+    for argument in arguments.take_while(|argument| argument != word) {
         if let Some(inner) = command.find_subcommand(&argument) {
             command = inner.clone();
         }
     }
+    command
+}
+
+/// clap also suggests hidden flags, which only Velo's own processes may pass.
+fn suggest_public_flag(mut error: clap::Error, arguments: impl Iterator<Item = OsString>) -> clap::Error {
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidArg) else { return error };
+    let Some(ContextValue::String(flag)) = error.get(ContextKind::SuggestedArg) else { return error };
+    let command = command_before(word, arguments);
+    let long = flag.strip_prefix("--");
+    if flag == "--detached" {
+        error.insert(ContextKind::SuggestedArg, ContextValue::String("--background".to_owned()));
+    } else if command.get_arguments().any(|argument| argument.is_hide_set() && argument.get_long() == long) {
+        error.remove(ContextKind::SuggestedArg);
+    }
+    error
+}
+
+fn suggest_subcommand(mut error: clap::Error, arguments: impl Iterator<Item = OsString>) -> clap::Error {
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand).cloned() else {
+        return error;
+    };
+    let command = command_before(&word, arguments);
     let lower = word.to_lowercase();
     let candidates = SYNONYMS
         .iter()
@@ -105,6 +130,18 @@ mod tests {
             let text = error_for(&arguments);
             assert!(text.contains(command), "{arguments:?}: {text}");
         }
+    }
+
+    #[test]
+    fn only_public_flags_are_suggested() {
+        for command in ["up", "mount"] {
+            let text = error_for(&[command, "--detach"]);
+            assert!(text.contains("'--background'") && !text.contains("--detached"), "{text}");
+        }
+        let text = error_for(&["mount", "--succesor"]);
+        assert!(!text.contains("--successor"), "{text}");
+        let text = error_for(&["up", "--servise"]);
+        assert!(text.contains("'--service'"), "{text}");
     }
 
     #[test]
