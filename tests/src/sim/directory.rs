@@ -208,7 +208,10 @@ impl World {
         let now = self.instant();
         let node_index = match event {
             Event::Wake(node_index) => {
-                self.nodes[node_index].wakes = None;
+                // An earlier deadline may have replaced this one.
+                if self.nodes[node_index].wakes.take_if(|at| *at <= self.queue.now()).is_none() {
+                    return;
+                }
                 self.nodes[node_index].directory.handle_timeout(now);
                 node_index
             }

@@ -259,6 +259,11 @@ impl World {
         }
     }
 
+    /// Number of scheduled events.
+    pub fn pending_events(&self) -> usize {
+        self.queue.pending()
+    }
+
     /// Runs until all nodes agree. Returns the elapsed time, or `None` after `timeout`.
     pub fn run_until_agreed(&mut self, timeout: Duration) -> Option<Duration> {
         let started_at = self.queue.now();
@@ -295,7 +300,10 @@ impl World {
                 member.machine.handle_datagram(now, 0, &bytes);
             }
             Event::Wake(_) => {
-                member.wakes = None;
+                // An earlier deadline may have replaced this one.
+                if member.wakes.take_if(|at| *at <= self.queue.now()).is_none() {
+                    return;
+                }
                 member.machine.handle_timeout(now);
             }
             Event::Tick(_) => {

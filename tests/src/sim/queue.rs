@@ -46,6 +46,11 @@ impl<E> Queue<E> {
         self.now
     }
 
+    /// Number of scheduled events.
+    pub fn pending(&self) -> usize {
+        self.due.len()
+    }
+
     /// Schedules an event after a delay.
     pub fn push(&mut self, after: Duration, event: E) {
         self.push_at(self.now + after, event);

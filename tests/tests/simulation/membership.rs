@@ -41,6 +41,16 @@ fn short_pauses_cause_no_false_failures() {
 }
 
 #[test]
+fn the_events_of_a_long_run_do_not_accumulate() {
+    let mut world = World::new(Scenario::datacentre(NODES, 1));
+    for _ in 0..60 {
+        world.freeze(0, Duration::from_secs(2));
+        world.run(Duration::from_secs(10));
+    }
+    assert!(world.pending_events() <= 8 * NODES, "{} events", world.pending_events());
+}
+
+#[test]
 fn a_partition_heals_within_fifteen_seconds() {
     let elapsed: Vec<_> = (0..seeds()).map(|seed| partition(Scenario::datacentre(NODES, seed))).collect();
     println!("{} times: p99 {:?}", elapsed.len(), p99(elapsed.clone()));
